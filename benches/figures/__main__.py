@@ -17,12 +17,12 @@ from simulator import SimulationError, Simulator
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "gateway-plugin/docs"
-PAGES = [ROOT / "README.md", DOCS / "benchmarks.md", DOCS / "accuracy.md"]
+PAGES = [ROOT / "README.md", DOCS / "benchmarks.md", DOCS / "accuracy.md", DOCS / "zones.md"]
 
 # Each figure is a function that takes a `Simulator` and returns a `pages.Figure`.
 FIGURES = benchmarks.FIGURES | accuracy.FIGURES
 # These figures take as long as all others together, so they are regenerated only by name.
-ON_REQUEST = {"published"}
+ON_REQUEST = {"published", "zones"}
 
 
 def parse_options():

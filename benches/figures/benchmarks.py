@@ -274,6 +274,23 @@ def autoscaling(simulator):
     return Figure(table(["Scaling on", "GPU-hours", "Peak workers", "Goodput"], rows))
 
 
+def zones(simulator):
+    separate = [f"zone.{zone}.lists={zone}" for zone in ["us", "eu", "asia"]]
+    setups = {"Separate zones": separate, "Zones with spillover": [], "One pool that ignores zones": ["ignore_zones=true"]}
+    fleets = [("offset", 27), ("offset", 33), ("offset", 36), ("equal", 33), ("equal", 36)]
+    sweeps = {
+        name: [simulator.run(f"zones/{peaks}-peaks.toml", "covey", f"workers={size}", *settings) for peaks, size in fleets]
+        for name, settings in setups.items()
+    }
+
+    def cell(run):
+        goodput = min(workload["goodput_ratio"] for workload in run.results["mean"]["workloads"])
+        return f"{percent(goodput)} ({percent(run['spillover_ratio'])})"
+
+    header = ["Goodput (spillover)", *(f"{peaks.capitalize()} peaks, {size} workers" for peaks, size in fleets)]
+    return Figure(table(header, [[name, *map(cell, runs)] for name, runs in sweeps.items()]))
+
+
 def fairness(simulator):
     session_ids = ["workload.flood.session_ids=true", "workload.light.session_ids=true"]
     floods = {
@@ -318,6 +335,7 @@ FIGURES = {
     "overload-workloads": overload_workloads,
     "workers-needed": workers_needed,
     "autoscaling": autoscaling,
+    "zones": zones,
     "fairness": fairness,
     "losses": losses,
 }

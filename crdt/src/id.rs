@@ -1,4 +1,4 @@
-//! Identifiers for gateways, replicas, models, workers and worker incarnations.
+//! Identifiers for gateways, zones, replicas, models, workers and worker incarnations.
 //!
 //! Every name is printable and at most [`NAME_BYTES_MAX`] bytes long, so it can appear unescaped in logs and metrics.
 //! Short names are stored inline, because applying an op copies and compares several of them.
@@ -113,6 +113,10 @@ macro_rules! name {
 name! {
     /// A gateway's configured name. Unlike a [`ReplicaId`], it stays the same across restarts.
     GatewayName
+}
+name! {
+    /// Name of a zone: a set of gateways and workers that are close to each other, such as a cluster or a region.
+    ZoneName
 }
 name! {
     /// Name of a model.

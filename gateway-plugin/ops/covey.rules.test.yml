@@ -608,6 +608,36 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyPropagationSlow", severity="warning"}', value: 1}]}
+  - name: the distance between zones explains a delay of half a second
+    interval: 1m
+    input_series:
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.2"}', values: '0+50x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.5"}', values: '0+100x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x15'}
+      - {series: 'covey_mesh_zone_rtt_seconds{job="covey", instance="a", place="inside"}', values: '0.001x15'}
+      - {series: 'covey_mesh_zone_rtt_seconds{job="covey", instance="a", place="between"}', values: '0.25x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+  - name: nearby zones do not explain it
+    interval: 1m
+    input_series:
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.2"}', values: '0+50x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.5"}', values: '0+100x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x15'}
+      - {series: 'covey_mesh_zone_rtt_seconds{job="covey", instance="a", place="inside"}', values: '0.001x15'}
+      - {series: 'covey_mesh_zone_rtt_seconds{job="covey", instance="a", place="between"}', values: '0.02x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyPropagationSlow", severity="warning"}', value: 1}]}
+  - name: a slow link inside a zone is reported although the zones are far apart
+    interval: 1m
+    input_series:
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.2"}', values: '0+50x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.5"}', values: '0+100x15'}
+      - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x15'}
+      - {series: 'covey_mesh_zone_rtt_seconds{job="covey", instance="a", place="inside"}', values: '0.6x15'}
+      - {series: 'covey_mesh_zone_rtt_seconds{job="covey", instance="a", place="between"}', values: '0.25x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyPropagationSlow", severity="warning"}', value: 1}]}
   - name: permanent repair
     interval: 1m
     input_series:
@@ -693,6 +723,22 @@ tests:
       - {series: 'covey_fleet_model_requests_per_second{job="covey", instance="a", model="m"}', values: '30'}
     promql_expr_test:
       - {expr: &desired 'covey:desired_workers:max{job="covey", model="m"}', eval_time: 0m, exp_samples: [{labels: *desired, value: 12}]}
+  - name: each zone has its own size, and an empty zone starts a worker for its first request
+    interval: 1m
+    input_series:
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="a"}', values: '9000x70'}
+      - {series: 'covey_gateway_uptime_seconds{job="covey", instance="b"}', values: '9000x70'}
+      - {series: 'covey_fleet_zone_needed_workers{job="covey", instance="a", model="m", zone="eu"}', values: '9x20'}
+      - {series: 'covey_fleet_zone_needed_workers{job="covey", instance="b", model="m", zone="eu"}', values: '10x20'}
+      - {series: 'covey_fleet_zone_needed_workers{job="covey", instance="a", model="m", zone="us"}', values: '0 stale _ 2.4'}
+      - {series: 'covey_fleet_zone_waiting_requests{job="covey", instance="a", model="m", zone="us"}', values: '0 3 0 0'}
+      - {series: 'covey_fleet_zone_requests_per_second{job="covey", instance="a", model="m", zone="us"}', values: '0 0 0.1 20'}
+    promql_expr_test:
+      - {expr: &eu 'covey:zone_desired_workers:max{job="covey", model="m", zone="eu"}', eval_time: 0m, exp_samples: [{labels: *eu, value: 12}]}
+      - {expr: &us 'covey:zone_desired_workers:max{job="covey", model="m", zone="us"}', eval_time: 0m, exp_samples: [{labels: *us, value: 0}]}
+      - {expr: *us, eval_time: 1m, exp_samples: [{labels: *us, value: 1}]}
+      - {expr: *us, eval_time: 2m, exp_samples: [{labels: *us, value: 1}]}
+      - {expr: *us, eval_time: 3m, exp_samples: [{labels: *us, value: 3}]}
   - name: the queue length in the autoscaling guide counts both queues once
     interval: 1m
     input_series:

@@ -62,6 +62,14 @@ groups:
           or group by (job, model) (covey_model_cold_start_requests > 0 or max_over_time(covey_fleet_model_requests_per_second[1m]) > 0)
           or covey:needed_workers:max
           or max by (job, model) (covey_model_workers{state="eligible"} and on (job, instance) covey_gateway_uptime_seconds > 60) == 0
+      # The same two rules for the requests that arrive in each zone, wherever they are served.
+      - record: covey:zone_needed_workers:max
+        expr: max by (job, model, zone) (covey_fleet_zone_needed_workers and on (job, instance) covey_gateway_uptime_seconds > 60)
+      - record: covey:zone_desired_workers:max
+        expr: >-
+          ceil(1.2 * last_over_time(covey:zone_needed_workers:max[1h])) > 0
+          or group by (job, model, zone) (covey_fleet_zone_waiting_requests > 0 or covey_fleet_zone_requests_per_second > 0)
+          or covey:zone_needed_workers:max
 
   # One alert for each kind of incident. The dashboard and `covey status` show the same incidents with their details.
   - name: covey-incidents
@@ -438,7 +446,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: several engines answer under one worker ID"
           description: "No requests fail, but the coverage of these workers is repeatedly discarded."
-          action: "If the URL is a load balancer, use `discover` instead. Otherwise, give each ID the same address on all gateways."
+          action: "If the URL is a load balancer, use `discover` instead. Otherwise, give each ID the same address on all gateways, and use it in only one zone."
           runbook: "gateway-plugin/docs/runbook.md#worker_disputed"
           where: *where
           since: *since
@@ -623,14 +631,19 @@ groups:
           action: "covey_mesh_verdict shows the gateways. Check their CPU and their logs."
           runbook: "gateway-plugin/docs/runbook.md#coveyverdictunknown"
       - alert: CoveyPropagationSlow
+        # Between zones, replacing a lost packet may take two more round trips. That is no excuse while a link inside a zone is slow.
         expr: >-
           covey:propagation_seconds:p99 > 0.25
+          unless on (job) (
+            covey:propagation_seconds:p99 <= 0.25 + 2 * clamp_max(max by (job) (covey_mesh_zone_rtt_seconds{place="between"}), 0.5)
+            unless on (job) covey_mesh_zone_rtt_seconds{place="inside"} > 0.25
+          )
           unless on (job) (max_over_time(covey:mesh_incidents:max[5m]) or covey:incidents:max{kind="lagging"} or covey:gateways_started:count10m)
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a placement takes {{ $value | humanizeDuration }} to reach the other gateways (p99)"
-          description: "Within one site, a few milliseconds are normal."
+          description: "Within one site, a few milliseconds are normal. Between zones, half a round trip is."
           action: "If covey_mesh_peer_quic_rtt_seconds is high, too, the network is slow. Otherwise, the gateways have too little CPU, or frames wait in queues (covey_mesh_peer_queued_bytes)."
           runbook: "gateway-plugin/docs/runbook.md#coveypropagationslow"
       - alert: CoveyRepairHeavy

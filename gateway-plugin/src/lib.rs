@@ -71,7 +71,7 @@ mod subscribers;
 mod supervisor;
 
 pub use covey_crdt::hash::HashKey;
-pub use covey_crdt::id::{ModelName, WorkerId};
+pub use covey_crdt::id::{ModelName, WorkerId, ZoneName};
 pub use covey_mesh_net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
 pub use covey_prompt::{Api, Content, Request, Subset, Tenant, Usage, Work};
 #[cfg(feature = "tokens")]

@@ -130,6 +130,14 @@ pub enum Local {
         /// Whether the worker is now listed.
         is_listed: bool,
     },
+    /// A listed worker is in another zone than this gateway, or no longer is. Gateways in the worker's own zone are
+    /// preferred as the owners of its feed.
+    Remote {
+        /// The worker.
+        worker: WorkerId,
+        /// Whether the worker is now in another zone.
+        is_remote: bool,
+    },
     /// An operator or service discovery removed a worker.
     Removed {
         /// The worker.

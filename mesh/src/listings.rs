@@ -1,4 +1,5 @@
-//! [`Listings`]: which peers have a worker in their worker list, and which can read its KV events.
+//! [`Listings`]: which peers have a worker in their worker list, which can read its KV events, and for which it is in
+//! another zone.
 //!
 //! Nearly all gateways list the same workers, so the data is stored as a bit matrix with a row per worker and a column
 //! per peer. To bound memory (I9), each peer can list at most [`WORKERS_MAX`] workers.
@@ -16,6 +17,7 @@ use crate::limits::PEERS_MAX;
 pub(crate) struct Listing {
     pub(crate) is_listed: bool,
     pub(crate) can_read_events: bool,
+    pub(crate) is_remote: bool,
 }
 
 impl Listing {
@@ -25,9 +27,10 @@ impl Listing {
     }
 }
 
-const LISTED_BIT: u64 = 0b01;
-const READS_EVENTS_BIT: u64 = 0b10;
-const BITS_PER_COLUMN: usize = 2;
+const LISTED_BIT: u64 = 0b001;
+const READS_EVENTS_BIT: u64 = 0b010;
+const REMOTE_BIT: u64 = 0b100;
+const BITS_PER_COLUMN: usize = 3;
 const COLUMNS_PER_WORD: usize = u64::BITS as usize / BITS_PER_COLUMN;
 
 /// One row of the matrix: every peer's listing for one worker.
@@ -41,6 +44,7 @@ impl ListingBits {
         Listing {
             is_listed: bits & LISTED_BIT != 0,
             can_read_events: bits & READS_EVENTS_BIT != 0,
+            is_remote: bits & REMOTE_BIT != 0,
         }
     }
 
@@ -48,12 +52,15 @@ impl ListingBits {
         let shift = column % COLUMNS_PER_WORD * BITS_PER_COLUMN;
         let word = &mut self.0[column / COLUMNS_PER_WORD];
 
-        *word &= !((LISTED_BIT | READS_EVENTS_BIT) << shift);
+        *word &= !((LISTED_BIT | READS_EVENTS_BIT | REMOTE_BIT) << shift);
         if listing.is_listed {
             *word |= LISTED_BIT << shift;
         }
         if listing.can_read_events {
             *word |= READS_EVENTS_BIT << shift;
+        }
+        if listing.is_remote {
+            *word |= REMOTE_BIT << shift;
         }
     }
 
@@ -152,6 +159,7 @@ mod tests {
     const LISTED: Listing = Listing {
         is_listed: true,
         can_read_events: false,
+        is_remote: false,
     };
 
     fn worker(rank: usize) -> WorkerId {

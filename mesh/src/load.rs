@@ -47,6 +47,7 @@ impl LoadRegister {
             non_streaming_tokens: self.load.non_streaming_tokens,
             is_listed: self.listing.is_listed,
             can_read_events: self.listing.can_read_events,
+            is_remote: self.listing.is_remote,
             // The upgrade test builds a future wire version, which has this extra field.
             #[cfg(feature = "next-wire")]
             added: crate::wire::added(),
@@ -65,6 +66,7 @@ impl LoadRegister {
             listing: Listing {
                 is_listed: row.is_listed,
                 can_read_events: row.can_read_events,
+                is_remote: row.is_remote,
             },
         }
     }
@@ -113,6 +115,11 @@ impl LocalLoads {
     /// Records whether this gateway lists a worker. Returns whether the register changed.
     pub(crate) fn set_listed(&mut self, worker: WorkerId, is_listed: bool) -> bool {
         self.update(worker, |register| register.listing.is_listed = is_listed)
+    }
+
+    /// Records whether a worker is in another zone than this gateway. Returns whether the register changed.
+    pub(crate) fn set_remote(&mut self, worker: WorkerId, is_remote: bool) -> bool {
+        self.update(worker, |register| register.listing.is_remote = is_remote)
     }
 
     /// Records whether this gateway can read a worker's KV events. Returns whether the register changed.
@@ -180,9 +187,9 @@ impl LocalLoads {
         self.get(worker).listing.is_listed
     }
 
-    /// Returns whether this gateway lists a worker and can read its KV events.
-    pub(crate) fn can_own_feed(&self, worker: &WorkerId) -> bool {
-        self.get(worker).listing.can_own_feed()
+    /// Returns this gateway's relationship to a worker.
+    pub(crate) fn listing(&self, worker: &WorkerId) -> Listing {
+        self.get(worker).listing
     }
 
     /// Returns up to one frame's worth of the registers that changed after version `since`, and the version to resume
@@ -393,9 +400,9 @@ impl Loads {
                 .any(|peer| self.listings.get(worker, *peer).is_listed)
     }
 
-    /// Returns whether a peer lists a worker and can read its KV events.
-    pub(crate) fn can_own_feed(&self, worker: &WorkerId, peer: ReplicaId) -> bool {
-        self.listings.get(worker, peer).can_own_feed()
+    /// Returns a peer's relationship to a worker.
+    pub(crate) fn listing(&self, worker: &WorkerId, peer: ReplicaId) -> Listing {
+        self.listings.get(worker, peer)
     }
 
     /// Returns each worker's load, summed over this gateway and `peers`. Workers with no load are omitted.

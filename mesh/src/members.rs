@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::digest::Digest;
-use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
 use crate::context::Context;
 use crate::input::MonoTime;
@@ -31,6 +31,10 @@ const STALL_ROUND_TRIPS: u64 = 8;
 pub(crate) struct Peer {
     /// The peer's gateway name, or `None` until the peer is accepted.
     pub(crate) name: Option<GatewayName>,
+    /// The peer's zone, if it has one.
+    pub(crate) zone: Option<ZoneName>,
+    /// Whether the peer and this gateway are in different zones.
+    pub(crate) is_remote: bool,
     /// Whether pushes are paused because the link's send queue is full.
     pub(crate) is_blocked: bool,
     /// The failure detector's latest verdict, if it has given one.
@@ -221,6 +225,16 @@ impl Members {
         } else {
             clean
         }
+    }
+
+    /// Returns the candidate donors for copying a whole replica: those in this gateway's zone, if there are any.
+    pub(crate) fn bootstrap_donors(&self, now: MonoTime) -> Vec<ReplicaId> {
+        let mut donors = self.donors(now);
+        let is_local = |donor: &ReplicaId| !self.peers[donor].is_remote;
+        if donors.iter().any(is_local) {
+            donors.retain(is_local);
+        }
+        donors
     }
 
     fn available_in_phase(&self, phase: Phase, now: MonoTime) -> Vec<ReplicaId> {

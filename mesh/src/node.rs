@@ -25,7 +25,7 @@ use std::array::TryFromSliceError;
 use bytes::Bytes;
 use covey_crdt::codec::decode_op;
 use covey_crdt::digest::Digest;
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, ZoneName};
 use covey_crdt::mutant;
 use covey_crdt::op::Op;
 use covey_crdt::replica::Replica;
@@ -355,6 +355,9 @@ impl Node {
             }
             Local::Listed { worker, is_listed } => {
                 loads.local.set_listed(worker, is_listed);
+            }
+            Local::Remote { worker, is_remote } => {
+                loads.local.set_remote(worker, is_remote);
             }
             Local::CanReadEvents { worker, can_read } => {
                 loads.local.set_can_read_events(worker.clone(), can_read);
@@ -1010,6 +1013,7 @@ impl Node {
             content: self.logs.content.acks_for(to),
             reads_events: self.events.can_read_any(),
             is_leaving: self.workers.has_left,
+            zone: self.config.zone.as_ref().map(ZoneName::to_string),
             // The upgrade test builds a future wire version, which has this extra field.
             #[cfg(feature = "next-wire")]
             added: crate::wire::added(),
@@ -1021,8 +1025,9 @@ impl Node {
     /// Validates an exchange, and compares the peer's clock, version vector and digest with ours. The first exchange on
     /// a link also serves as the handshake.
     fn on_exchange(&mut self, from: ReplicaId, exchange: &Exchange) {
-        let (Ok(name), Some(phase), Some(positions), Ok(digest)) = (
+        let (Ok(name), Ok(zone), Some(phase), Some(positions), Ok(digest)) = (
             GatewayName::new(&exchange.name),
+            exchange.zone.as_deref().map(ZoneName::new).transpose(),
             Phase::ALL.get(usize::from(exchange.phase)).copied(),
             decode_positions(&exchange.replica_ids),
             decode_digest(&exchange.digest),
@@ -1045,7 +1050,7 @@ impl Node {
             return self.ctx.reject_frame(from);
         }
 
-        if !self.accept_peer(from, name, exchange.block_bytes) {
+        if !self.accept_peer(from, name, zone, exchange.block_bytes) {
             return;
         }
         self.record_peer_clock(from, exchange);
@@ -1133,7 +1138,13 @@ impl Node {
     }
 
     /// Accepts a peer into the mesh, if it is not accepted already. Returns `false` if the peer is not linked.
-    fn accept_peer(&mut self, from: ReplicaId, name: GatewayName, block_bytes: u32) -> bool {
+    fn accept_peer(
+        &mut self,
+        from: ReplicaId,
+        name: GatewayName,
+        zone: Option<ZoneName>,
+        block_bytes: u32,
+    ) -> bool {
         let Some(peer) = self.members.peers.get_mut(&from) else {
             return false;
         };
@@ -1143,6 +1154,8 @@ impl Node {
 
         // Setting the name marks the peer as accepted. Reply immediately, so that the peer knows it can start pushing.
         peer.name = Some(name.clone());
+        peer.is_remote = zone.is_some() && self.config.zone.is_some() && zone != self.config.zone;
+        peer.zone = zone;
         self.members.schedule_exchange(from, self.ctx.now);
         self.members.has_accepted_any_peer = true;
         self.members.refused_by_cluster = None;

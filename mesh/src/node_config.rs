@@ -1,6 +1,6 @@
 //! The identity and protocol settings that a node is created with.
 
-use covey_crdt::id::GatewayName;
+use covey_crdt::id::{GatewayName, ZoneName};
 use covey_crdt::keyspace::HashKeyId;
 
 /// A node's configuration.
@@ -10,6 +10,8 @@ pub struct NodeConfig {
     pub name: GatewayName,
     /// The cluster name. Gateways refuse peers from other clusters.
     pub cluster: String,
+    /// The gateway's zone. A node prefers to bootstrap from a peer in its own zone.
+    pub zone: Option<ZoneName>,
     /// Identifies the key used to hash blocks.
     pub key_id: HashKeyId,
     /// Block size for text prompts, in bytes. Gateways with different block sizes cannot use each other's text
@@ -28,6 +30,7 @@ impl NodeConfig {
         Self {
             name,
             cluster: "covey".to_owned(),
+            zone: None,
             key_id: HashKeyId(0),
             block_bytes: 256,
             placement_ttl_ms: 3_600_000,

@@ -93,6 +93,13 @@ pub(crate) struct Exchange {
     /// Whether the sender is shutting down gracefully.
     #[serde(rename = "leaves")]
     pub is_leaving: bool,
+    /// The sender's zone. Fields are identified by position, so only the last one can be left out.
+    #[serde(default)]
+    #[cfg_attr(
+        not(feature = "next-wire"),
+        serde(skip_serializing_if = "Option::is_none")
+    )]
+    pub zone: Option<String>,
     /// An extra field that tests use to simulate the next wire version.
     #[cfg(feature = "next-wire")]
     #[serde(default)]
@@ -229,6 +236,13 @@ pub(crate) struct LoadRow {
     pub pinned_tokens: u64,
     #[serde(default)]
     pub non_streaming_tokens: u64,
+    /// Whether the worker is in another zone than the sender.
+    #[serde(default)]
+    #[cfg_attr(
+        not(feature = "next-wire"),
+        serde(skip_serializing_if = "std::ops::Not::not")
+    )]
+    pub is_remote: bool,
     /// An extra field that tests use to simulate the next wire version.
     #[cfg(feature = "next-wire")]
     #[serde(default)]

@@ -28,6 +28,10 @@ export const TERMS = {
   'cache curve':
     'An estimate of how the cache hit rate would change with more or less cache memory, treating the pool as one shared cache. The bars show only the hit rate, not how many requests fit into the cache at once.',
   'in flight': 'Requests that have started but not finished, across all live gateways.',
+  zones:
+    'Groups of gateways and workers that are close to each other, such as a region or a cluster. New conversations stay in the zone of their gateway while it has room.',
+  spillover:
+    "The fraction of the requests at a zone's gateways that a worker in another zone served, including follow-ups. Requests spill over when a zone is full or has no worker.",
 
   // Convergence.
   mesh: 'The gateways and the links between them. Each gateway keeps a replica of what the workers have cached. The mesh has converged when all replicas are in sync, apart from updates in flight.',

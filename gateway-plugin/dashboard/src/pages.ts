@@ -13,6 +13,7 @@ import { Events } from './panels/events';
 import { Requests } from './panels/requests';
 import { Tenants } from './panels/tenants';
 import { Workers } from './panels/workers';
+import { Zones } from './panels/zones';
 import { PAGES, type PageName } from './route';
 import type { Seek } from './timepanel';
 
@@ -40,6 +41,7 @@ export class Pages {
     this.root.append(this.verdicts.root, timeBar, this.page);
 
     const events = this.register(new Events(seek));
+    const zones = this.register(new Zones());
     const charts = el(
       'div',
       { class: 'charts' },
@@ -48,8 +50,8 @@ export class Pages {
     );
 
     this.content = {
-      overview: [this.incidents.root, charts, this.register(new Models()), events],
-      convergence: [...this.buildConvergencePage(seek), events],
+      overview: [this.incidents.root, charts, zones, this.register(new Models()), events],
+      convergence: [...this.buildConvergencePage(seek, zones), events],
       workers: [this.register(new Workers())],
       tenants: [this.register(new Tenants())],
       requests: [this.register(new Requests())],
@@ -118,10 +120,10 @@ export class Pages {
     return panel.root;
   }
 
-  private buildConvergencePage(seek: Seek): HTMLElement[] {
+  private buildConvergencePage(seek: Seek, zones: HTMLElement): HTMLElement[] {
     const panels = [...MESH_CHARTS.map((spec) => new Chart(spec, seek)), new Recovery()];
     const measurements = el('div', { class: 'charts' }, ...panels.map((panel) => this.register(panel)), markLegend());
     const mesh = el('div', { class: 'mesh' }, measurements, this.register(new Links()));
-    return [this.incidents.root, mesh, this.register(new Gateways(seek))];
+    return [this.incidents.root, mesh, zones, this.register(new Gateways(seek))];
   }
 }

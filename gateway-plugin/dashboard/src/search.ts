@@ -18,11 +18,13 @@ export function stateOf({ state, up }: ListedWorker): string {
   return state ?? (up === null ? 'unknown' : up ? 'up' : 'down');
 }
 
-/** Searches a snapshot's workers by ID, address and state, like the gateway does. An exact ID match comes first. */
+/** Searches a snapshot's workers by ID, address, zone and state, like the gateway does. An exact ID match comes first. */
 export function searchSnapshot(snapshot: MeshSnapshot, text: string): SearchResult {
   const needle = text.toLowerCase();
   const workers = snapshot.workers.filter((worker) =>
-    [worker.id, worker.url ?? '', stateOf(worker)].some((field) => field.toLowerCase().includes(needle)),
+    [worker.id, worker.url ?? '', worker.zone ?? '', stateOf(worker)].some((field) =>
+      field.toLowerCase().includes(needle),
+    ),
   );
   workers.sort((a, b) => Number(b.id === text) - Number(a.id === text));
   return { workers, matches: workers.length, unsearched: snapshot.workers_hidden };

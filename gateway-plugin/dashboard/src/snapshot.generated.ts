@@ -63,6 +63,7 @@ export type FoundWorkers = {
 
 export type GatewayView = {
   name: string,
+  zone?: string,
   replica_id: string,
   me: boolean,
   left: boolean,
@@ -127,6 +128,7 @@ export type ListedWorker = {
   coverage: Array<CoverageView | null>,
   id: string,
   url: string | null,
+  zone?: string,
   pool: string | null,
   role: string,
   incarnation: number,
@@ -158,6 +160,8 @@ export type MeshSnapshot = {
   models: Array<ModelView>,
   tenants: Array<TenantView>,
   tenants_hidden: number,
+  zones?: Array<ZoneView>,
+  spillover_ratio?: number,
   gateways: Array<GatewayView>,
   workers: Array<ListedWorker>,
   workers_hidden: number,
@@ -183,6 +187,7 @@ export type ModelView = {
   slo: Slo,
   queue: QueueView,
   headroom: Headroom | null,
+  zones?: Array<ZoneDemand>,
   curve: CurveView | null,
   cache_advice: string | null,
 };
@@ -337,3 +342,21 @@ export type VerdictView = {
 };
 
 export type WorkerState = "up" | "starting" | "drained" | "asleep" | "down" | "stalled" | "ejected";
+
+export type ZoneDemand = {
+  zone: string,
+  eligible_workers: number,
+  requests_per_s: number,
+  waiting_requests: number,
+  headroom: Headroom | null,
+};
+
+export type ZoneView = {
+  name: string,
+  gateways: number,
+  reachable_gateways: number,
+  workers: number,
+  eligible_workers: number,
+  requests_per_s: number | null,
+  spillover_ratio: number | null,
+};

@@ -67,6 +67,7 @@ const COVERAGE_ROW = tuple(nonNegative, nonNegative, text, nullable(nonNegative)
 
 const GATEWAY = fields({
   name: text,
+  zone: optional(text),
   replica_id: text,
   me: boolean,
   left: boolean,
@@ -145,6 +146,7 @@ const RESULTS = fields({
 
 const WORKER = fields({
   id: text,
+  zone: optional(text),
   url: nullable(text),
   up: nullable(boolean),
   capacity_tokens: nullable(nonNegative),
@@ -170,6 +172,15 @@ const INCIDENT = fields({
   since_ms: safeInteger,
 });
 
+const HEADROOM = fields({
+  compute_utilization: nonNegative,
+  cache_utilization: nullable(nonNegative),
+  needed_workers: nonNegative,
+  is_held: optional(boolean),
+  limit: text,
+  cheapest_worker: nullable(text),
+});
+
 const MODEL = fields({
   name: text,
   workers: nonNegative,
@@ -180,16 +191,14 @@ const MODEL = fields({
   cache_advice: optional(nullable(text)),
   slo: fields(sameType(['ttft_ms', 'ttft_per_1000_tokens_ms', 'tpot_ms', 'target'], nonNegative)),
   queue: fields(sameType(['gateways', 'for_kv_cache', 'overdue', 'engines'], nonNegative)),
-  headroom: nullable(
-    fields({
-      compute_utilization: nonNegative,
-      cache_utilization: nullable(nonNegative),
-      needed_workers: nonNegative,
-      is_held: optional(boolean),
-      limit: text,
-      cheapest_worker: nullable(text),
-    }),
-  ),
+  headroom: nullable(HEADROOM),
+  zones: optional(list(fields({ zone: text, headroom: nullable(HEADROOM) }))),
+});
+
+const ZONE = fields({
+  name: text,
+  ...sameType(['gateways', 'reachable_gateways', 'workers', 'eligible_workers'], nonNegative),
+  ...sameType(['requests_per_s', 'spillover_ratio'], nullable(nonNegative)),
 });
 
 const SNAPSHOT = fields({
@@ -224,6 +233,8 @@ const SNAPSHOT = fields({
   incidents: list(INCIDENT),
   results: RESULTS,
   models: list(MODEL),
+  zones: optional(list(ZONE)),
+  spillover_ratio: optional(nonNegative),
   gateways: list(GATEWAY),
   workers: list(WORKER),
   workers_hidden: nonNegative,

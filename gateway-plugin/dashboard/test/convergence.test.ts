@@ -1,11 +1,12 @@
 // The links and the gateways' history on the convergence page.
 import { describe, expect, it } from 'vitest';
 
-import { periods } from '../src/convergence/gateways';
+import { byUrgency, periods } from '../src/convergence/gateways';
 import { describeLinks, topology } from '../src/convergence/topology';
+import { neededWorkers } from '../src/panels/zones';
 import type { Condition, GatewayView, LinkView } from '../src/snapshot';
 import { Store } from '../src/store';
-import { cell, gateway, snapshot } from './made';
+import { cell, gateway, model, snapshot } from './made';
 
 function measured(rtt_ms: number, loss_permille: number | null, works: boolean | null = true): LinkView {
   return [true, 100, 0, 0, rtt_ms * 1000, 0, loss_permille, works];
@@ -68,5 +69,40 @@ describe('a gateway', () => {
       ['wrong_clock', 30_000, 31_000],
     ]);
     expect(store.entries[2]?.derived.health.get('a')).toMatchObject({ for_ms: 1000, isLowerBound: false });
+  });
+});
+
+describe('with zones', () => {
+  const inZones = (gateways: GatewayView[]): GatewayView[] =>
+    gateways.map((gateway, index) => ({ ...gateway, zone: index % 2 === 0 ? 'us' : 'eu' }));
+  const apart = (inside_ms: number, between_ms: number): GatewayView[] =>
+    inZones(mesh(4, (from, to) => measured((from + to) % 2 === 0 ? inside_ms : between_ms, 0)));
+
+  it.each<[string, GatewayView[]]>([
+    ['All 6 links are healthy', apart(1, 250)],
+    ['2 of 6 links are slow', apart(80, 250)],
+    ['4 of 6 links are slow', apart(1, 900)],
+  ])('the links are described as "%s"', (expected, gateways) => {
+    expect(describeLinks(topology(gateways).links)).toBe(expected);
+  });
+
+  it('the gateways of a zone are drawn next to each other', () => {
+    const gateways = [gateway('a'), ...apart(1, 100)];
+    expect(topology(gateways).members.map(({ label }) => label)).toEqual(['g1', 'g3', 'g0', 'g2', 'a']);
+  });
+
+  it('a shortened table has the problems, and then every zone', () => {
+    const row = (name: string, zone: string, condition: Condition = 'in_sync') => ({ name, zone, condition });
+    const rows = [row('a', 'eu'), row('b', 'eu'), row('c', 'us'), row('d', 'us'), row('e', 'eu', 'lagging')];
+    expect(byUrgency(rows).map(({ name }) => name)).toEqual(['e', 'a', 'c', 'b', 'd']);
+  });
+
+  it('a zone needs whole workers for each model, and an unknown need is not 0', () => {
+    const needing = (needed_workers: number) => {
+      const headroom = { ...model().headroom!, needed_workers };
+      return model({ zones: [{ zone: 'eu', eligible_workers: 0, requests_per_s: 1, waiting_requests: 0, headroom }] });
+    };
+    const models = [needing(0.2), needing(1.5), model()];
+    expect([neededWorkers(models, 'eu'), neededWorkers(models, 'us')]).toEqual([3, null]);
   });
 });

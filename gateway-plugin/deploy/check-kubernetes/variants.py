@@ -25,6 +25,13 @@ VARIANTS = {
         "secret": {"rotation": "accept"},
     },
     "a-release-with-the-longest-name-that-helm-allows.53-x": {**SERVICE, "persistence": {"enabled": True}},
+    "zones": {
+        **SERVICE,
+        "zone": "eu",
+        "extraSeeds": ["covey.us.example.com:7080"],
+        "config": {"workers": [{"url": "http://vllm.us.example.com:8000", "discover": "dns", "zone": "us"}]},
+        "networkPolicy": {"mesh": [{"ipBlock": {"cidr": "10.2.0.0/16"}}]},
+    },
     "least": {
         "admissionControl": False,
         "config": {"workers": [{"url": "http://10.0.0.1:8000"}]},
@@ -82,6 +89,7 @@ MISTAKES = {
     "workers.service=vllm": "covey_fleet_model_waiting_requests",
     "workers.service=vllm,admissionControl=off": "/admissionControl",
     "workers.service=vllm,admissionControl=true,config.admission_control.*=false": "use the value admissionControl",
+    "workers.service=vllm,config.zone=eu": "use the value zone",
     "workers.servce=vllm": "servce",
     "workers.service=vllm.default": "/workers/service",
     "workers.service=vllm,workers.pool=llama": "remove one of them",

@@ -55,6 +55,7 @@ nav:
       - update-engines.md
       - latency.md
       - teams.md
+      - zones.md
       - Benchmark with AIPerf: aiperf.md
   - Operate:
       - gateways.md

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use arc_swap::ArcSwap;
-use covey_crdt::id::{ModelName, ReplicaId};
+use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
 use covey_mesh::input::{Load, Local};
 use covey_prompt::{Api, Object, PromptFormat, Request, Tenant, TokenizeError};
 use parking_lot::Mutex;
@@ -122,6 +122,7 @@ impl Router {
         }
         config.check()?;
 
+        let remote_before = remote_workers(&before);
         self.fleet.configure(&config);
         self.config.store(Arc::new(config));
         self.remove_unused_registers();
@@ -154,6 +155,14 @@ impl Router {
             if !before.is_listed(worker.no()) {
                 announce(worker, true);
             }
+        }
+
+        let remote_after = remote_workers(&after);
+        for worker in remote_before.symmetric_difference(&remote_after) {
+            self.link.submit(Local::Remote {
+                worker: worker.clone(),
+                is_remote: remote_after.contains(worker),
+            });
         }
         Ok(())
     }
@@ -391,7 +400,7 @@ impl Router {
 
     /// Returns a worker, even if only other gateways list it.
     #[must_use]
-    pub fn worker(&self, id: &covey_crdt::id::WorkerId) -> Option<Arc<Worker>> {
+    pub fn worker(&self, id: &WorkerId) -> Option<Arc<Worker>> {
         self.fleet.find(id)
     }
 
@@ -466,6 +475,23 @@ impl Router {
         scheduler.handle(|scheduler, context| scheduler.kv_budget_utilization(context))
     }
 
+    /// Returns [`Self::kv_budget_utilization`], or else [`Self::pinned_ratio`], for a single worker.
+    #[must_use]
+    pub fn cache_utilization(&self, worker: &Worker) -> Option<f64> {
+        let fleet = self.fleet_snapshot();
+        let scheduler = self.schedulers.find(fleet.pool_of(worker)?);
+        let of_budget = scheduler.and_then(|scheduler| {
+            scheduler.handle(|scheduler, context| scheduler.cache_utilization(context, worker))
+        });
+        if of_budget.is_some() {
+            return of_budget;
+        }
+
+        let index = self.link.index_snapshot();
+        let size = index.worker(worker.no())?.capacity_tokens?;
+        Some(self.link.mesh_load(worker).pinned_tokens as f64 / size.max(1) as f64)
+    }
+
     /// Returns the tokens of the requests in flight as a share of a pool's caches; `None` if their sizes are unknown.
     #[must_use]
     pub fn pinned_ratio(&self, pool: &Pool) -> Option<f64> {
@@ -519,4 +545,10 @@ impl Router {
             .map(|why| why.name())
             .zip(counts)
     }
+}
+
+/// Returns the listed workers that are in other zones.
+fn remote_workers(fleet: &FleetSnapshot) -> BTreeSet<WorkerId> {
+    let remote = fleet.workers().filter(|worker| worker.is_remote());
+    remote.map(|worker| worker.id().clone()).collect()
 }

@@ -1,5 +1,5 @@
-//! [`Slo`] defines the latency limits that a request must meet to count as goodput. It is used only for reporting, and
-//! does not affect routing. The gateway and the simulator both resolve their `[slo]` tables through [`PartialSlo`].
+//! [`Slo`] defines the latency limits that a request must meet to count as goodput. It is used for reporting, and
+//! affects routing only between zones. The gateway and the simulator both resolve their `[slo]` tables through [`PartialSlo`].
 
 use std::time::Duration;
 

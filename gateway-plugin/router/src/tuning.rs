@@ -93,6 +93,11 @@ pub struct Tuning {
     pub cheap_size: f64,
     /// The fraction of a pool's memory and prefill time that cheap requests may use without waiting for headroom.
     pub cheap_share: f64,
+    /// The fraction of the SLO's latency limits at which a worker counts as saturated, so that new conversations spill
+    /// over to other zones.
+    pub spillover_slo_share: f64,
+    /// A remote worker has room for spillover below this fraction of a saturated worker's utilization or latency.
+    pub spillover_utilization: f64,
 }
 
 impl Tuning {
@@ -133,6 +138,8 @@ impl Tuning {
         load_cost: 0.25,
         cheap_size: 0.01,
         cheap_share: 0.1,
+        spillover_slo_share: 0.75,
+        spillover_utilization: 0.8,
     };
 }
 

@@ -134,7 +134,7 @@ impl Member {
     ///
     /// All gateways must use the same ID for a worker. The URL can be empty or have any scheme. A worker without
     /// [`WorkerSpec::models`] serves [`Config::models`], or else any model. The mesh discards a worker's coverage once no
-    /// gateway has listed it for a minute.
+    /// gateway has listed it for a minute. A worker without a [`WorkerSpec::zone`] counts as local in every zone.
     ///
     /// # Errors
     /// [`InvalidConfig`] if two workers have the same ID. Nothing has changed then.

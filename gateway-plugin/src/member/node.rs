@@ -161,6 +161,7 @@ fn node_config(config: &Config) -> NodeConfig {
     let net = config.mesh.net.as_ref();
     NodeConfig {
         name: config.mesh.name.clone(),
+        zone: config.mesh.zone.clone(),
         cluster: config.mesh.cluster.clone(),
         key_id: config.mesh.hash_key.id(),
         block_bytes: config.mesh.block_bytes,

@@ -85,11 +85,12 @@ impl Covey {
         has_joined
     }
 
-    /// Adds a worker to all gateways in the mesh. The others start using it once this gateway has read its metrics.
+    /// Adds a worker to all gateways in the mesh that allow its address and its zone. The others start using it once
+    /// this gateway has read its metrics.
     ///
     /// # Errors
     /// [`StartError::Worker`] if it cannot be used, for example because another worker has its ID
-    /// or URL, or it is outside of [`Config::allowed_networks`].
+    /// or URL, or it is outside of [`Config::allowed_networks`] or [`Config::allowed_zones`].
     pub fn add_worker(&self, worker: WorkerSpec) -> Result<(), StartError> {
         self.registry.add(worker)
     }

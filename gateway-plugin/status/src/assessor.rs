@@ -18,7 +18,7 @@ use super::convergence::{mesh_out_of_sync_reason, out_of_sync_reason};
 use super::findings::links::Links;
 use super::findings::surges::{ChangedLimits, Surges};
 use super::findings::symptoms::PoolSymptoms;
-use super::findings::{Finding, replicas, reported, settings};
+use super::findings::{Finding, clashes, replicas, reported, settings};
 use super::incident::Incident;
 use super::incident_kind::IncidentKind;
 use super::models::ModelView;
@@ -120,6 +120,7 @@ impl Assessor {
         });
 
         findings.append(&mut self.traffic.findings);
+        findings.extend(clashes::finding(&self.traffic.results.worker_lists));
         findings.extend(mesh_findings(evidence, out_of_sync.as_deref()));
 
         // A mesh problem rules out "converged" even before it becomes an incident.

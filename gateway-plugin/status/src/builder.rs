@@ -13,16 +13,18 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::{DELAY_BOUNDS_MS, MeshView};
 
 use super::assessor::{Assessor, Evidence, Viewer};
+use super::convergence::peer_rtt_us;
 use super::findings::links::Links;
 use super::gateway_health::HealthView;
 use super::groups::{self, Comparison};
 use super::network::{NetworkMeter, NetworkView};
 use super::reports::Reporter;
+use super::results::MINUTE_MS;
 use super::worker::WorkerView;
 use super::{
     Baseline, FaultView, GatewayView, LAST_SEEN_MS_MAX, LinkView, MeshSnapshot, ModelView,
     REPORT_MS_MAX, SCHEMA, Scope, ServingView, Source, VERSION, Verdict, VerdictView,
-    WorkerResults, events, gateways, workers,
+    WorkerResults, events, gateways, workers, zones,
 };
 
 /// The window over which the catch-up rate of a lagging replica is measured.
@@ -82,6 +84,9 @@ impl SnapshotBuilder {
 
         let mut gateways = gateways::rows(input.view, status, input.stopped);
         gateways::set_links(&mut gateways, input.view, status);
+        if let Some(previous) = &self.previous {
+            gateways::keep_zones(&mut gateways, &previous.gateways);
+        }
 
         // Group the gateways whose replicas are in sync with each other.
         let has_fresh_state: Vec<bool> = gateways
@@ -109,7 +114,8 @@ impl SnapshotBuilder {
         traffic
             .changes
             .observe_gateways(&gateways, &reporters, self.assessor.now_ms);
-        traffic.update(input.t_ms, input.pools, input.workers);
+        traffic.update(input.t_ms, input.pools, input.workers, &input.view.loads);
+        let zones = zones::rows(&gateways, &links, input.workers, &traffic.results);
         let workers = workers::rows(
             input.view,
             &gateways,
@@ -145,6 +151,11 @@ impl SnapshotBuilder {
             .update(self.assessor.now_ms, &mut gateways, &has_fresh_report);
 
         let mut snapshot = self.assemble(input, verdict, network, gateways, workers);
+        if !zones.is_empty() {
+            let minute = self.assessor.traffic.results.sum(None, MINUTE_MS);
+            snapshot.spillover_ratio = zones::spillover_ratio(&minute);
+            snapshot.zones = zones;
+        }
         if let Some(previous) = &self.previous {
             snapshot.events.extend(events::between(previous, &snapshot));
         }
@@ -202,6 +213,8 @@ impl SnapshotBuilder {
             models: traffic.models.clone(),
             tenants,
             tenants_hidden,
+            zones: Vec::new(),
+            spillover_ratio: None,
             gateways,
             workers: workers.shown,
             workers_hidden: workers.hidden,
@@ -287,15 +300,16 @@ fn reporters<'a>(
     let mut reporters = Vec::new();
     for (row, &is_fresh) in rows.iter().zip(has_fresh_report) {
         let name = row.name.as_str();
+        let zone = row.zone.as_deref();
         if row.me
             && let Some(stats) = viewer_stats
         {
-            reporters.push(Reporter { name, stats });
+            reporters.push(Reporter { name, zone, stats });
         } else if is_fresh
             && let Some(report) = reports.iter().find(|report| report.name.as_str() == name)
             && let Some(stats) = &report.summary.routing
         {
-            reporters.push(Reporter { name, stats });
+            reporters.push(Reporter { name, zone, stats });
         }
     }
     reporters
@@ -365,6 +379,7 @@ fn freshest_link(
             },
             linked: peer.linked,
             last_seen_ms: peer.last_seen_ms,
+            rtt_us: peer_rtt_us(peer),
             ..LinkView::default()
         });
     }

@@ -13,6 +13,27 @@ use crate::text::{duration, sync_state};
 /// Replicas count as in sync while they lag by less than this many milliseconds. Under load, some ops are always in
 /// flight.
 pub const LAG_MS_MAX: u64 = 1_000;
+/// A lost op takes about this many round trips to replace, which gateways in different zones are allowed in addition.
+const RECOVERY_ROUND_TRIPS: u64 = 2;
+/// No distance explains a longer round trip than this, so congestion cannot excuse itself.
+const DISTANCE_RTT_MS_MAX: u64 = 500;
+
+/// Returns the lag, in milliseconds, from which two gateways in these zones are out of sync.
+pub(crate) fn lag_ms_max(zones: [Option<&str>; 2], rtt_us: Option<u64>) -> u64 {
+    let is_distant = matches!(zones, [Some(one), Some(other)] if one != other);
+    if !is_distant {
+        return LAG_MS_MAX;
+    }
+
+    let rtt_ms = rtt_us.unwrap_or(0) / 1_000;
+    LAG_MS_MAX + RECOVERY_ROUND_TRIPS * rtt_ms.min(DISTANCE_RTT_MS_MAX)
+}
+
+/// Returns the round-trip time to a peer in microseconds: the transport's measurement, or else the latest exchange's.
+#[must_use]
+pub fn peer_rtt_us(peer: &PeerStatus) -> Option<u64> {
+    peer.quality.map(|quality| quality.rtt_us).or(peer.rtt_us)
+}
 
 /// Explains why a gateway is not known to be in sync with all its peers. Returns `None` if it is in sync.
 #[must_use]
@@ -78,8 +99,9 @@ fn is_in_sync(status: &Status, peer: &PeerStatus) -> bool {
     }
 
     // The digests are bound to differ while ops are in flight, so go by the lag instead.
-    peer.lag_ms.is_some_and(|ms| ms < LAG_MS_MAX)
-        && peer.their_lag_ms.is_some_and(|ms| ms < LAG_MS_MAX)
+    let zones = [status.zone.as_deref(), peer.zone.as_deref()];
+    let limit_ms = lag_ms_max(zones, peer_rtt_us(peer));
+    peer.lag_ms.is_some_and(|ms| ms < limit_ms) && peer.their_lag_ms.is_some_and(|ms| ms < limit_ms)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use covey_mesh::status::Phase;
 use serde::{Deserialize, Serialize};
 
 use crate::findings::links::Links;
-use crate::{GatewayView, LAG_MS_MAX, REPORT_MS_MAX, Verdict};
+use crate::{GatewayView, REPORT_MS_MAX, Verdict};
 
 /// A gateway's role in the state of the mesh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +23,8 @@ pub enum Condition {
     WrongClock,
     /// The gateway is copying a peer's replica.
     Syncing,
-    /// The gateway is connected, but has been missing updates for at least [`LAG_MS_MAX`].
+    /// The gateway is connected, but has been missing updates for at least [`LAG_MS_MAX`](crate::LAG_MS_MAX), or
+    /// somewhat longer if they come from another zone.
     Lagging,
     /// The gateway's link to another reachable gateway is down.
     LinkDown,
@@ -81,7 +82,7 @@ impl HealthView {
             }
         } else if links.has_fresh_report(index) {
             health.add_links(index, links);
-            health.condition = health.condition_if_reachable(row, links, verdict);
+            health.condition = health.condition_if_reachable(row, index, links, verdict);
         }
         health
     }
@@ -112,6 +113,7 @@ impl HealthView {
     fn condition_if_reachable(
         &self,
         row: &GatewayView,
+        index: usize,
         links: &Links<'_>,
         verdict: Verdict,
     ) -> Condition {
@@ -128,7 +130,7 @@ impl HealthView {
             Condition::Isolated
         } else if matches!(row.phase, Some(Phase::Joining | Phase::Dirty)) {
             Condition::Syncing
-        } else if self.lag_ms >= Some(LAG_MS_MAX) {
+        } else if links.is_lagging(index) {
             Condition::Lagging
         } else if has_link_down && verdict == Verdict::Partitioned {
             Condition::LinkDown

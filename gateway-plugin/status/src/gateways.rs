@@ -64,6 +64,17 @@ pub(super) fn rows(
     rows.into_values().collect()
 }
 
+/// Gives the gateways without a report the zones that they had in the `previous` rows, so that an outage is still
+/// attributed to its zone.
+pub(super) fn keep_zones(rows: &mut [GatewayView], previous: &[GatewayView]) {
+    for row in rows {
+        if row.zone.is_none() && row.age_ms.is_none() {
+            let earlier = previous.iter().find(|earlier| earlier.name == row.name);
+            row.zone = earlier.and_then(|earlier| earlier.zone.clone());
+        }
+    }
+}
+
 /// Returns a gateway's report, unless it was sent under a different replica ID than the row's.
 pub(super) fn current_report<'a>(
     view: &'a MeshView,
@@ -90,6 +101,7 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
     row.age_ms = Some(report.age_ms);
 
     let summary = &report.summary;
+    row.zone = summary.zone.as_ref().map(ToString::to_string);
     row.phase = Some(summary.phase);
     row.digest.clone_from(&summary.digest);
     row.vector = Some(format!("{:016x}", summary.vector));
@@ -125,6 +137,9 @@ fn set_replica_id(row: &mut GatewayView, replica_id: &str) {
 /// digest and version vector were taken at the same instant.
 fn apply_peer_status(row: &mut GatewayView, peer: &PeerStatus) {
     set_replica_id(row, &peer.replica_id);
+    if peer.zone.is_some() {
+        row.zone.clone_from(&peer.zone);
+    }
     row.left = !peer.is_expected();
     row.dropped_from_dns = peer.dropped_from_dns;
     if peer.last_seen_ms.is_some() {
@@ -138,6 +153,7 @@ fn apply_peer_status(row: &mut GatewayView, peer: &PeerStatus) {
 fn apply_viewer_status(row: &mut GatewayView, status: &Status) {
     set_replica_id(row, &status.replica_id);
     row.me = true;
+    row.zone.clone_from(&status.zone);
     row.age_ms = Some(0);
 
     row.phase = Some(status.phase);

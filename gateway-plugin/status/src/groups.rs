@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use covey_mesh::status::Phase;
 
-use super::convergence::LAG_MS_MAX;
+use super::convergence::lag_ms_max;
 use super::{GatewayView, LinkView};
 
 /// The result of comparing two replicas.
@@ -41,7 +41,9 @@ pub(super) fn compare(
     }
 
     // The digests are bound to differ while ops are in flight, so go by the lag instead.
-    if links.into_iter().all(|link| link.is_some_and(has_low_lag)) {
+    let zones = [one.zone.as_deref(), other.zone.as_deref()];
+    let is_keeping_up = |link: Option<&LinkView>| link.is_some_and(|link| has_low_lag(link, zones));
+    if links.into_iter().all(is_keeping_up) {
         Comparison::InSync
     } else {
         Comparison::OutOfSync
@@ -53,8 +55,9 @@ fn have_same_digest(one: &GatewayView, other: &GatewayView) -> bool {
 }
 
 /// Returns whether a link is keeping up. The lag of a link that is down is outdated, and proves nothing.
-fn has_low_lag(link: &LinkView) -> bool {
-    link.is_up() && link.lag_ms.is_some_and(|ms| ms < LAG_MS_MAX)
+fn has_low_lag(link: &LinkView, zones: [Option<&str>; 2]) -> bool {
+    let limit_ms = lag_ms_max(zones, link.rtt_us);
+    link.is_up() && link.lag_ms.is_some_and(|ms| ms < limit_ms)
 }
 
 /// Assigns a group number to each gateway whose state is fresh. `compare` takes two indices into `gateways`.

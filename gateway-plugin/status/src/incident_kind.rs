@@ -180,12 +180,12 @@ incident_kinds! {
         "Run `covey doctor` on an affected gateway, and check the proxies and access rules between it and the workers.",
     ));
 
-    /// One worker ID leads to several engines. Names and count: the IDs.
+    /// One worker ID leads to several engines, or is used in several zones. Names and count: the IDs.
     WorkerDisputed = warning(REPORTED_MS).reported(|_| Text::new(
         "Several engines answer under one worker ID",
         "No requests fail, but the coverage of these workers is repeatedly discarded.",
         "If the URL is a load balancer, list the engines behind it, or find them with the worker's `discover` setting. \
-         Otherwise, give each worker the same name on every gateway.",
+         Otherwise, give each worker the same name on every gateway, and one that no other zone uses.",
     ));
 
     /// A pool's KV events do not match the gateway's tokens. Subject: the model. Names: the affected kinds of request.

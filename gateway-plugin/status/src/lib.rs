@@ -10,6 +10,7 @@
 //! | How is a snapshot built? | `builder`, from `gateways`, `groups`, `workers`, `feeds`, `traffic`, `events` |
 //! | What do clients experience, and how many workers do they need? | `results`, `speeds`, `headroom`, `scaling_hold` |
 //! | How well do the gateways and their links work? | `gateway_health`, `network` |
+//! | How much spills over between zones, and how many workers does each need? | `zones` |
 //! | What has restarted or changed? | `engine_history`, `changes` |
 //! | Which incidents exist, and how do I add one? | `incident_kind` |
 //! | When is a problem an incident? | `findings`, then `tracker` |
@@ -53,22 +54,23 @@ mod verdict;
 mod worker;
 mod worker_reports;
 mod workers;
+mod zones;
 
 pub use assessor::Viewer;
 pub use builder::{SnapshotBuilder, SnapshotInput};
 pub use changes::KEYS_SETTING;
-pub use convergence::{LAG_MS_MAX, out_of_sync_reason};
+pub use convergence::{LAG_MS_MAX, out_of_sync_reason, peer_rtt_us};
 pub use covey_mesh::status::LAST_SEEN_MS_MAX;
 pub use details::{PoolDetails, SelfCheckView, WorkerDetails};
 pub use engine_reading::EngineReading;
 pub use findings::baseline::Baseline;
-pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING};
+pub use findings::settings::{SECRETS_SETTING, VERSION_SETTING, WORKERS_SETTING};
 pub use findings::surges::Scope;
 pub use gateway_health::{Condition, HealthView};
 pub use headroom::{Headroom, SCALING_MARGIN, Usage};
 pub use incident::{Change, Incident, Severity, Text};
 pub use incident_kind::IncidentKind;
-pub use models::{CurveView, ModelView, TenantView};
+pub use models::{CurveView, ModelView, TenantView, ZoneDemand};
 pub use network::{NetworkView, RecoveryView};
 pub use results::counts::QueueView;
 pub use results::view::{MissCauses, OUTCOMES, PhasesView, ResultsView, UnstablePrefix};
@@ -79,3 +81,4 @@ pub use traffic::WorkerResults;
 pub use verdict::{SILENT_MS_MAX, Serving, ServingView, Verdict};
 pub use worker::{WorkerState, WorkerView};
 pub use workers::{FoundWorkers, WorkerIndex, WorkerOrder};
+pub use zones::{ZONES_MAX, ZoneView};

@@ -14,6 +14,7 @@ use crate::text::plural;
 pub(crate) const ENABLE_PREFIX_CACHING: &str = "Start vLLM with `--enable-prefix-caching`.";
 
 /// A model and its pool. The worker counts, routing mode and cache curve come from the gateway that built the snapshot.
+/// If that gateway has the pool, the counts also include the workers that only other zones list.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
@@ -35,6 +36,10 @@ pub struct ModelView {
     pub queue: QueueView,
     /// The autoscaling signals. `None` if they can neither be estimated nor held at an earlier value.
     pub headroom: Option<Headroom>,
+    /// The demand in each zone that has a reporting gateway, sorted by zone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, ts(as = "Option<Vec<ZoneDemand>>", optional))]
+    pub zones: Vec<ZoneDemand>,
     /// The router's input to the `headroom` estimate.
     #[serde(skip)]
     pub usage: Usage,
@@ -45,6 +50,22 @@ pub struct ModelView {
     /// A hint for `covey doctor`, if the engines have far more cache hits than predicted.
     #[serde(skip)]
     pub surplus_hits_hint: Option<String>,
+}
+
+/// The demand for one model at the gateways of one zone.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+pub struct ZoneDemand {
+    /// The zone's name.
+    pub zone: String,
+    /// The number of the model's eligible workers in the zone.
+    pub eligible_workers: u64,
+    /// The rate of valid requests in the last minute.
+    pub requests_per_s: f64,
+    /// The requests that are currently queued in the zone's gateways.
+    pub waiting_requests: u32,
+    /// The autoscaling signals. `None` if they can neither be estimated nor held at an earlier value.
+    pub headroom: Option<Headroom>,
 }
 
 /// A cache curve: the hit rate that a pool's recent traffic would get from one shared LRU cache, at several sizes.
@@ -120,6 +141,7 @@ impl ModelView {
                     ..QueueView::default()
                 },
                 headroom: None,
+                zones: Vec::new(),
                 cache_advice,
                 surplus_hits_hint: None,
                 usage,
@@ -170,7 +192,7 @@ impl ModelView {
 
 /// Returns how many requests are queued inside a worker's engine. The engine's report can be seconds old and include
 /// requests that have since finished, so it is capped at the number in flight.
-fn engine_queue_length(router: &Router, worker: &Worker) -> u32 {
+pub(crate) fn engine_queue_length(router: &Router, worker: &Worker) -> u32 {
     let in_flight = router.link().in_flight(worker);
     if in_flight == 0 {
         return 0;

@@ -8,6 +8,7 @@ use crate::text::{list_with_total, model_phrase, plural};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reporter<'a> {
     pub(crate) name: &'a str,
+    pub(crate) zone: Option<&'a str>,
     pub(crate) stats: &'a RoutingStats,
 }
 

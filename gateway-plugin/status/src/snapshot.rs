@@ -24,6 +24,7 @@ use crate::network::NetworkView;
 use crate::results::view::ResultsView;
 use crate::verdict::{ServingView, Verdict};
 use crate::worker::WorkerView;
+use crate::zones::ZoneView;
 
 /// The schema name that every snapshot carries.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
@@ -64,6 +65,15 @@ pub struct MeshSnapshot {
     pub tenants: Vec<TenantView>,
     /// The number of tenant rows left out.
     pub tenants_hidden: u64,
+    /// The zones, sorted by name. Empty if no gateway or worker has one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, ts(as = "Option<Vec<ZoneView>>", optional))]
+    pub zones: Vec<ZoneView>,
+    /// The fraction of the last minute's valid requests that a worker in another zone served. `None` if there are no
+    /// zones or no requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, ts(optional))]
+    pub spillover_ratio: Option<f64>,
     /// The gateways, sorted by name.
     pub gateways: Vec<GatewayView>,
     /// Up to [`WORKERS_MAX`] workers. Failing and slow ones come first, then those that replicas disagree on, and then
@@ -131,6 +141,10 @@ pub struct VerdictView {
 pub struct GatewayView {
     /// The gateway's name.
     pub name: String,
+    /// The gateway's zone, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, ts(optional))]
+    pub zone: Option<String>,
     /// The replica ID, as 32 hex digits. A gateway takes a new one on every start.
     pub replica_id: String,
     /// Whether this gateway built the snapshot.

@@ -2,7 +2,7 @@
 //!
 //! A worker is *slow* if it takes several times as long as the median worker, and a higher load does not explain that.
 
-use crate::results::counts::{Counts, ratio};
+use crate::results::counts::{Counts, fraction, ratio};
 use crate::results::{Results, Window};
 
 /// The slowdown at which a worker is reported. Different GPU generations in one pool stay below it.
@@ -11,6 +11,9 @@ const SLOWDOWN_MIN: f64 = 4.0;
 const REQUESTS_MIN: u64 = 3;
 /// A phase that is shorter than this is never slow, because the network or a busy gateway could account for it.
 const REQUEST_US_MIN: f64 = 250_000.0;
+/// The time that a request may spend on its way to another zone: up to three round trips of 250 ms, for TCP, TLS and
+/// the request itself.
+const DISTANCE_US: f64 = 750_000.0;
 /// The wait for the engine's next step, expressed as the number of prompt tokens that take about as long.
 const OVERHEAD_TOKENS: u64 = 500;
 /// A worker with more than this multiple of the median throughput is considered busy rather than slow.
@@ -75,8 +78,13 @@ fn slow_in_phase<'a>(
     for suspect in suspects {
         let is_busy = suspect.prefill.tokens_per_s / BUSY_FACTOR > normal_prefill_rate
             || suspect.decode.tokens_per_s / BUSY_FACTOR > normal_decode_rate;
-        if !is_busy && phase(suspect).us_per_request >= REQUEST_US_MIN {
-            slow.push(suspect.to_slow_worker(slowdown(suspect)));
+
+        // A suspect is also excused if the distance to its clients explains the time.
+        let own_share = phase(suspect).own_share();
+        let own_slowdown = own_share * slowdown(suspect);
+        let own_us = own_share * phase(suspect).us_per_request;
+        if !is_busy && own_slowdown >= SLOWDOWN_MIN && own_us >= REQUEST_US_MIN {
+            slow.push(suspect.to_slow_worker(own_slowdown));
         }
     }
     slow
@@ -140,10 +148,20 @@ impl<'a> Speed<'a> {
         let prefill_tokens = counts.computed_tokens.saturating_add(overhead_tokens);
         let duration_ms = ratio(counts.duration_us(), requests).unwrap_or(0.0) / 1e3;
 
+        // The distance delays the first token. Without streaming, that delay counts as decode time.
+        let distance_us = DISTANCE_US * fraction(counts.remote, requests).unwrap_or(0.0);
+        let unstreamed_share = fraction(counts.unstreamed, requests).unwrap_or(0.0);
+
         Self {
             id,
-            prefill: PhaseSpeed::new(counts.prefill_us, prefill_tokens, requests, seconds),
-            decode: PhaseSpeed::new(counts.decode_us, counts.output_tokens, requests, seconds),
+            prefill: PhaseSpeed {
+                distance_us: distance_us * (1.0 - unstreamed_share),
+                ..PhaseSpeed::new(counts.prefill_us, prefill_tokens, requests, seconds)
+            },
+            decode: PhaseSpeed {
+                distance_us: distance_us * unstreamed_share,
+                ..PhaseSpeed::new(counts.decode_us, counts.output_tokens, requests, seconds)
+            },
             has_responded: counts.good + counts.slow > 0 || counts.output_tokens > 0,
             wait_ms: counts.ttft.quantile_ms(0.99).unwrap_or(duration_ms),
             duration_ms,
@@ -167,6 +185,8 @@ struct PhaseSpeed {
     /// `None` if the phase was not observed.
     us_per_token: Option<f64>,
     us_per_request: f64,
+    /// How much of `us_per_request` the distance between zones may account for.
+    distance_us: f64,
     tokens_per_s: f64,
 }
 
@@ -179,8 +199,14 @@ impl PhaseSpeed {
                 None
             },
             us_per_request: ratio(total_us, requests).unwrap_or(0.0),
+            distance_us: 0.0,
             tokens_per_s: tokens as f64 / seconds,
         }
+    }
+
+    /// Returns the fraction of the time that the distance cannot account for.
+    fn own_share(self) -> f64 {
+        (1.0 - self.distance_us / self.us_per_request.max(1.0)).max(0.0)
     }
 }
 

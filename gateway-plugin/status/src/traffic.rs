@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
+use covey_mesh::input::Load;
 
 use crate::changes::{ChangeKind, ChangeLog};
 use crate::engine_history::EngineHistory;
@@ -26,6 +27,8 @@ use crate::results::{MINUTE_MS, Results};
 use crate::scaling_hold::ScalingHold;
 use crate::speeds::{self, SlowWorker};
 use crate::worker::WorkerView;
+use crate::zones::demand::ZoneEstimators;
+use crate::zones::fleet::Fleet;
 
 /// Maximum number of tenant rows in a snapshot.
 const TENANTS_MAX: usize = 64;
@@ -46,6 +49,8 @@ pub(crate) struct WorkerStats {
     pub(crate) restarts: u32,
     /// For a slow worker, its latency as a multiple of the pool's median.
     pub(crate) slowdown: Option<f64>,
+    /// The worker's zone according to the gateways that list it.
+    pub(crate) zone: Option<String>,
 }
 
 /// The request statistics of the whole fleet, as of the latest update.
@@ -69,6 +74,7 @@ pub(crate) struct Traffic {
 struct PoolHistory {
     estimator: Estimator,
     hold: ScalingHold,
+    zones: ZoneEstimators,
     speeds: SpeedHistory,
     context: ContextHistory,
     cache: CacheHistory,
@@ -90,22 +96,26 @@ impl Traffic {
         t_ms: u64,
         pools: &[ModelView],
         workers: &BTreeMap<WorkerId, WorkerView>,
+        loads: &BTreeMap<WorkerId, Load>,
     ) {
         let now_ms = self.results.now_ms;
         self.engines
             .update(workers.values(), &mut self.changes, now_ms);
         self.findings = history::crash_loops(&self.engines);
 
-        let mut worker_stats = self.worker_stats(workers, t_ms);
+        let fleet = Fleet::new(&self.results.worker_lists, workers, loads);
+        let mut worker_stats = self.worker_stats(workers, &fleet, t_ms);
         let mut models = self.all_pools(pools);
         self.pools.retain(|name, _| models.contains_key(name));
 
         let mut by_pool = workers_by_pool(workers);
         for (name, pool) in &mut models {
+            let unlisted = self.add_zones(pool, &fleet);
             let mut members = by_pool.remove(name.as_str()).unwrap_or_default();
             pool.results = self.pool_results(Some(name), members.iter().copied());
 
             members.retain(|worker| worker.ineligible.is_none());
+            members.extend(&unlisted);
             for worker in self.assess_pool(pool, &members) {
                 let stats = worker_stats.entry(worker.id.to_owned()).or_default();
                 stats.slowdown = Some(rounded(worker.slowdown));
@@ -124,14 +134,27 @@ impl Traffic {
         for pool in &mut self.models {
             if let Some(history) = self.pools.get_mut(&pool.name) {
                 let minute = self.results.sum(Some(&pool.name), MINUTE_MS);
-                history.hold.apply(
-                    &mut pool.headroom,
-                    is_failing(&pool.name),
-                    &minute,
-                    self.results.now_ms,
-                );
+                let is_failing = is_failing(&pool.name);
+                history
+                    .hold
+                    .apply(&mut pool.headroom, is_failing, &minute, self.results.now_ms);
+                history.zones.hold(pool, is_failing, &self.results);
             }
         }
+    }
+
+    /// Completes a pool with the workers that only other zones list, and fills in each zone's demand. Returns the
+    /// added workers that are eligible.
+    fn add_zones(&mut self, pool: &mut ModelView, fleet: &Fleet) -> Vec<WorkerView> {
+        // If the local router does not know the pool, its SLO is unknown, and so nothing can be estimated.
+        if pool.usage.hold.is_none() {
+            return Vec::new();
+        }
+
+        let unlisted = fleet.complete(pool);
+        let history = self.pools.entry(pool.name.clone()).or_default();
+        pool.zones = history.zones.update(pool, fleet, &self.results);
+        unlisted
     }
 
     /// Fills in a pool's queue and headroom, and adds its latency findings. Returns those of its eligible `workers` that
@@ -190,10 +213,11 @@ impl Traffic {
             .is_some_and(|history| history.context.is_shorter)
     }
 
-    /// Returns the statistics of the local workers, and of all other workers that had requests.
+    /// Returns the statistics of the local workers, and of all other workers that had requests or have a zone.
     fn worker_stats(
         &self,
         workers: &BTreeMap<WorkerId, WorkerView>,
+        fleet: &Fleet,
         t_ms: u64,
     ) -> BTreeMap<String, WorkerStats> {
         let mut all = BTreeMap::new();
@@ -214,6 +238,12 @@ impl Traffic {
                 self.engines.cache_counters(id, MINUTE_MS),
             );
             all.entry(id.to_string()).or_default().results = Some(view);
+        }
+
+        for worker in fleet.workers() {
+            if let Some(zone) = &worker.entry.zone {
+                all.entry(worker.entry.id.to_string()).or_default().zone = Some(zone.to_string());
+            }
         }
         all
     }

@@ -22,6 +22,10 @@ pub struct WorkerView {
     pub id: String,
     /// The worker's address, or `None` if only other gateways know the worker.
     pub url: Option<String>,
+    /// The worker's zone, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, ts(optional))]
+    pub zone: Option<String>,
     /// The worker's primary base model, or `None` until it responds.
     pub pool: Option<String>,
     /// The stage of a request that the worker handles: `both`, `prefill`, `decode` or `encode`.
@@ -92,6 +96,7 @@ impl WorkerView {
         Self {
             id: worker.id().to_string(),
             url: Some(spec.url.clone()),
+            zone: worker.zone().map(|zone| zone.to_string()),
             pool: description.base().map(|name| ModelCard::base(name).id()),
             role: <&str>::from(spec.role).to_owned(),
             incarnation: router.link().incarnation(worker.id()).counter,
@@ -117,13 +122,18 @@ impl WorkerView {
         }
     }
 
-    /// Returns whether the worker's ID, address or state contains `text`, ignoring case.
+    /// Returns whether the worker's ID, address, zone or state contains `text`, ignoring case.
     pub(crate) fn matches(&self, text: &str) -> bool {
         let text = text.trim().to_lowercase();
         let state = self.state.map(WorkerState::name);
-        let mut fields = [Some(self.id.as_str()), self.url.as_deref(), state]
-            .into_iter()
-            .flatten();
+        let mut fields = [
+            Some(self.id.as_str()),
+            self.url.as_deref(),
+            self.zone.as_deref(),
+            state,
+        ]
+        .into_iter()
+        .flatten();
         fields.any(|field| field.to_lowercase().contains(&text))
     }
 

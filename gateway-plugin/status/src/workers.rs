@@ -92,7 +92,7 @@ pub struct WorkerIndex {
 }
 
 impl WorkerIndex {
-    /// Finds the workers whose ID, address or state contains `text`, ignoring case. `gateways` must come from the
+    /// Finds the workers whose ID, address, zone or state contains `text`, ignoring case. `gateways` must come from the
     /// corresponding snapshot.
     #[must_use]
     pub fn search(
@@ -119,8 +119,14 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    fn into_full_row(self, results: &WorkerResults) -> ListedWorker {
+    fn into_full_row(mut self, results: &WorkerResults) -> ListedWorker {
         let stats = results.0.get(&self.row.view.id);
+
+        // A worker that the viewer does not list has the zone that other gateways give it.
+        if self.row.view.url.is_none() {
+            self.row.view.zone = stats.and_then(|stats| stats.zone.clone());
+        }
+
         let coverage = self.reports.coverage.iter();
         ListedWorker {
             coverage: coverage.map(|report| report.map(coverage_view)).collect(),

@@ -838,7 +838,7 @@ pub(crate) fn is_owner(config: &NodeConfig, members: &Members, worker: &WorkerId
 }
 
 /// Returns the local gateway's role for a feed by rendezvous hashing: publisher if it has the highest priority, standby
-/// if it has the second highest, and otherwise off.
+/// if it has the second highest, and otherwise off. The gateways in the worker's zone outrank all others.
 ///
 /// If the local gateway is in `candidates`, it must come first. Candidates with the same name count as one gateway,
 /// represented by the newest replica ID.
@@ -854,13 +854,26 @@ fn rendezvous_role(
     };
     let worker_hash = worker_hash(worker);
     let local_priority = local.priority(worker_hash);
+    let local_listing = loads.local.listing(worker);
+    if !local_listing.can_own_feed() {
+        return Role::Off;
+    }
 
     // Stop as soon as two gateways beat us. On average, this visits only about 8 of 64 candidates.
     let mut higher_gateway = None;
     for peer in peers {
-        let outranks_local = peer.priority(worker_hash) >= local_priority
-            && loads.can_own_feed(worker, peer.replica_id);
-        if !outranks_local {
+        let has_priority = peer.priority(worker_hash) >= local_priority;
+        if !has_priority && !local_listing.is_remote {
+            continue;
+        }
+
+        let listing = loads.listing(worker, peer.replica_id);
+        let outranks_local = if listing.is_remote == local_listing.is_remote {
+            has_priority
+        } else {
+            local_listing.is_remote
+        };
+        if !outranks_local || !listing.can_own_feed() {
             continue;
         }
 
@@ -872,9 +885,7 @@ fn rendezvous_role(
         higher_gateway = Some(peer.name);
     }
 
-    if !loads.local.can_own_feed(worker) {
-        Role::Off
-    } else if higher_gateway.is_some() {
+    if higher_gateway.is_some() {
         Role::Standby
     } else {
         Role::Publisher

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
 use crate::clock::Clock;
 use crate::context::Context;
@@ -65,6 +65,7 @@ impl Components<'_> {
 
         Status {
             name: self.config.name.to_string(),
+            zone: self.config.zone.as_ref().map(ZoneName::to_string),
             replica_id: self.ctx.replica_id.to_string(),
             phase: self.repair.phase(),
             digest: self.digest_if_clean(),
@@ -168,6 +169,7 @@ impl Components<'_> {
         status: &mut PeerStatus,
     ) {
         status.linked = true;
+        status.zone = peer.zone.as_ref().map(ZoneName::to_string);
         status.dropped_from_dns = false;
         status.member = peer.is_reported_up;
         status.rtt_us = peer.rtt_us;
@@ -255,6 +257,7 @@ impl Components<'_> {
             feeds: self.events.summaries(now),
             omitted,
             has_same_routing: false,
+            zone: self.config.zone.as_ref().map(|zone| zone.as_str().into()),
         }
     }
 

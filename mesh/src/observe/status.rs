@@ -13,6 +13,9 @@ pub use crate::phase::Phase;
 pub struct Status {
     /// The gateway's name.
     pub name: String,
+    /// The gateway's zone, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Replica ID, 32 hex digits.
     pub replica_id: String,
     /// The replica's phase.
@@ -65,6 +68,9 @@ pub struct Status {
 pub struct PeerStatus {
     /// The peer's gateway name.
     pub name: String,
+    /// The peer's zone, if it is linked and has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Replica ID, 32 hex digits.
     pub replica_id: String,
     /// Whether the link is up and the peer was accepted.

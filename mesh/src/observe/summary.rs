@@ -61,6 +61,9 @@ pub struct Summary {
     /// Whether `routing` was omitted because it is unchanged since the previous summary.
     #[serde(default)]
     pub has_same_routing: bool,
+    /// The gateway's zone, if it has one. Fields are identified by position, so only the last one can be left out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<SmolStr>,
 }
 
 impl Summary {
@@ -73,6 +76,7 @@ impl Summary {
             && self.replica.is_valid()
             && self.counters.is_valid()
             && self.digest.as_deref().is_none_or(is_hex_digest)
+            && self.zone.as_deref().is_none_or(is_name)
             && self.peers.len() <= SUMMARY_PEERS_MAX
             && self.peers.iter().all(PeerSummary::is_valid)
             && self.workers.len() <= SUMMARY_WORKERS

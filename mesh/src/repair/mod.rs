@@ -397,7 +397,7 @@ impl Repair {
             return;
         }
 
-        let donors = members.donors(ctx.now);
+        let donors = members.bootstrap_donors(ctx.now);
         if let Some(donor) = ctx.pick_random(&donors) {
             self.is_partial = true;
             return self.start(ctx, logs, donor, RepairReason::Bootstrap);

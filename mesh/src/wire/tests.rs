@@ -58,6 +58,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         content: [10, 11, 12],
         reads_events: true,
         is_leaving: false,
+        zone: Some("eu".to_owned()),
         #[cfg(feature = "next-wire")]
         added: crate::wire::added(),
     };
@@ -70,6 +71,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         non_streaming_tokens: 1_000,
         is_listed: true,
         can_read_events: false,
+        is_remote: true,
         #[cfg(feature = "next-wire")]
         added: crate::wire::added(),
     };
@@ -237,6 +239,7 @@ fn summary() -> Summary {
             last_seen_ms: 790,
         }),
         has_same_routing: false,
+        zone: Some("eu".into()),
     }
 }
 

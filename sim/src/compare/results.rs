@@ -326,6 +326,9 @@ pub struct Period {
     pub balance_computed_tokens: Option<f64>,
     /// The coefficient of variation of the workers' request counts: their standard deviation divided by their mean.
     pub load_variation: Option<f64>,
+    /// The fraction of requests that were served outside their client's zone. `None` unless workers are in zones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spillover_ratio: Option<f64>,
 }
 
 impl Period {
@@ -405,6 +408,9 @@ impl Period {
             balance_requests: peak_to_mean(&requests_by_worker),
             balance_computed_tokens: peak_to_mean(&computed_by_worker),
             load_variation: coefficient_of_variation(&requests_by_worker),
+            spillover_ratio: mean(
+                prefilled().filter_map(|request| request.is_remote.map(f64::from)),
+            ),
         }
     }
 
@@ -442,6 +448,7 @@ impl Period {
             (Metric::Goodput, Unit::Fraction) => self.goodput_ratio,
             (Metric::Goodput, _) => self.goodput_per_s,
             (Metric::Balance, _) => self.balance_requests,
+            (Metric::Spillover, _) => self.spillover_ratio,
             (Metric::Mesh(_), _) => None,
         }
     }
@@ -488,6 +495,7 @@ impl Period {
             balance_requests: mean(|run| run.balance_requests),
             balance_computed_tokens: mean(|run| run.balance_computed_tokens),
             load_variation: mean(|run| run.load_variation),
+            spillover_ratio: mean(|run| run.spillover_ratio),
         }
     }
 }

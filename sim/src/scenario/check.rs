@@ -6,7 +6,7 @@
 
 use std::ops::RangeInclusive;
 
-use covey_crdt::id::ModelName;
+use covey_crdt::id::{ModelName, ZoneName};
 use covey_engine::Group;
 use covey_mesh::limits::GATEWAYS_MAX;
 use serde_json::Value;
@@ -47,6 +47,7 @@ impl Plan {
         self.check_broken()?;
         if let Some(serving) = &self.serving {
             self.check_serving(serving)?;
+            self.check_zones(serving)?;
         }
 
         for (index, event) in self.events.iter().enumerate() {
@@ -158,6 +159,58 @@ impl Plan {
             check_engine(&format!("{path}.engine"), &group.engine)?;
         }
         check_engine("serving.engine", &serving.engine)
+    }
+
+    /// Checks that the zones cover all gateways in order, and that every zone that the plan refers to exists.
+    fn check_zones(&self, serving: &Serving) -> Result<(), InvalidPlan> {
+        let check_known = |field: &str, name: Option<&String>| match name {
+            Some(name) if !serving.zones.iter().any(|zone| zone.name == *name) => {
+                reject(field, format!("is `{name}`, which is not in serving.zones"))
+            }
+            Some(_) | None => Ok(()),
+        };
+
+        let mut next_node = 0;
+        for (index, zone) in serving.zones.iter().enumerate() {
+            let path = format!("serving.zones[{index}]");
+            if let Err(error) = ZoneName::new(&zone.name) {
+                let problem = format!("is not a valid zone name: {error}");
+                return reject(&format!("{path}.name"), problem);
+            }
+
+            let last_node = self.nodes as u64 - 1;
+            let is_last_zone = index + 1 == serving.zones.len();
+            let last_min = if is_last_zone { last_node } else { 0 };
+            check_range(
+                &format!("{path}.gateways.first"),
+                zone.gateways.first.into(),
+                next_node..=next_node,
+            )?;
+            check_range(
+                &format!("{path}.gateways.last"),
+                zone.gateways.last.into(),
+                last_min.max(next_node)..=last_node,
+            )?;
+            next_node = u64::from(zone.gateways.last) + 1;
+
+            for name in zone.lists.iter().flatten() {
+                check_known(&format!("{path}.lists"), Some(name))?;
+            }
+            if !zone.lists_zone(&zone.name) {
+                return reject(&format!("{path}.lists"), "must include the zone itself");
+            }
+        }
+
+        for (index, group) in serving.groups.iter().enumerate() {
+            check_known(
+                &format!("serving.groups[{index}].zone"),
+                group.zone.as_ref(),
+            )?;
+        }
+        for traffic in serving.workload.traffic() {
+            check_known("serving.workload.zone", traffic.client.zone.as_ref())?;
+        }
+        Ok(())
     }
 
     /// Checks the gateways' start times, clock errors and periodic stalls.

@@ -9,12 +9,16 @@
 //!
 //! Every third seed simulates clients, real routers and engines. The other seeds feed generated operations directly to
 //! the gateways' mesh nodes. Half of the seeds with clients concentrate on the scheduler instead of the mesh.
+//!
+//! The last hundred seeds of every thousand all have clients, and spread the fleet over zones. Two thirds of them
+//! concentrate on the scheduler.
 
 mod links;
 mod nodes;
 mod scheduling;
 mod serving;
 mod workers;
+mod zones;
 
 use super::{Event, Fault, NetworkPlan, Plan};
 use crate::kernel::Random;
@@ -71,6 +75,7 @@ impl Plan {
         plan.draw_scheduling_features();
         plan.draw_missing_start_times();
         plan.draw_maintenance();
+        plan.draw_worker_zones(plan.faults_ms);
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan
@@ -78,6 +83,9 @@ impl Plan {
 
     /// Returns whether a seed generates a long run that concentrates on the scheduler.
     pub(crate) const fn is_scheduling_seed(seed: u64) -> bool {
+        if Self::is_zoned_seed(seed) {
+            return seed % 3 != 2;
+        }
         seed % 6 == 5
     }
 

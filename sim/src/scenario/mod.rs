@@ -15,6 +15,7 @@ pub mod file;
 mod links;
 pub mod presets;
 mod serving;
+mod zone;
 
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,7 @@ pub use cut::{Cut, Span};
 pub use fault::{Event, Fault, PathFault};
 pub use links::{LinkPlan, MILLION, NetworkPlan, PathOverride, SendQueuePlan};
 pub use serving::{DescriptionPlan, EnginePlan, Serving, WorkerGroup, WorkerRole};
+pub use zone::Zone;
 
 /// A gateway that stalls periodically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -336,6 +338,12 @@ impl Plan {
 
         groups.retain(|group| group.workers > 0);
         groups
+    }
+
+    /// Returns the zones of the workers and clients. The list is empty if only the gateways are in zones.
+    #[must_use]
+    pub fn zones(&self) -> &[Zone] {
+        self.serving.as_ref().map_or(&[], |serving| &serving.zones)
     }
 
     /// Returns the workloads.

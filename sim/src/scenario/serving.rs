@@ -6,7 +6,7 @@ use covey_router::workers::{Description, ModelCard};
 use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
-use super::{AutoscalerPlan, CachePlan};
+use super::{AutoscalerPlan, CachePlan, Zone};
 use crate::compare::Method;
 use crate::workload::{ClientPlan, MODEL, Source};
 
@@ -55,6 +55,12 @@ pub struct Serving {
     /// Starts and stops workers according to the load.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaler: Option<AutoscalerPlan>,
+    /// The zones that groups and clients refer to. Unless the list is empty, it covers all gateways in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<Zone>,
+    /// Whether the routers and mesh nodes are told no zones. Requests still pay the delays between zones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_zones: bool,
 }
 
 /// Identical workers with consecutive numbers.
@@ -73,6 +79,9 @@ pub struct WorkerGroup {
     pub cache_tokens: u64,
     /// The engine of each worker.
     pub engine: EnginePlan,
+    /// The workers' zone, or `None` if they are next to every gateway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 impl WorkerGroup {
@@ -86,6 +95,7 @@ impl WorkerGroup {
             role: WorkerRole::Both,
             cache_tokens,
             engine,
+            zone: None,
         }
     }
 
@@ -136,6 +146,7 @@ impl WorkerGroup {
     /// Returns whether two groups use the same external KV store, assuming that they use one at all.
     pub(crate) fn shares_store_with(&self, other: &Self) -> bool {
         self.model == other.model
+            && self.zone == other.zone
             && self.engine.cache.groups == other.engine.cache.groups
             && self.engine.external_store_tokens == other.engine.external_store_tokens
     }

@@ -50,6 +50,17 @@ impl Source {
         }
         workloads
     }
+
+    /// Returns the client behaviour of each workload that states one.
+    pub(crate) fn clients_mut(&mut self) -> Vec<&mut ClientPlan> {
+        match self {
+            Self::Short { clients, .. } => clients.iter_mut().collect(),
+            Self::Traffic(workloads) => workloads
+                .iter_mut()
+                .map(|workload| &mut workload.client)
+                .collect(),
+        }
+    }
 }
 
 /// One workload.
@@ -149,6 +160,9 @@ pub struct ClientPlan {
     /// Restricts requests to the first N gateways. `None` uses all gateways.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateways: Option<usize>,
+    /// The clients' zone, whose gateways they prefer. `None` uses all gateways.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Whether requests include a session ID.
     pub has_session_ids: bool,
     /// The fraction of sessions that stream their responses.
@@ -208,6 +222,7 @@ impl Default for ClientPlan {
             weight: None,
             named_tenants: None,
             gateways: None,
+            zone: None,
             has_session_ids: true,
             streaming: 1.0,
             omits_stream_usage: false,

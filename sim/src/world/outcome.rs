@@ -128,6 +128,9 @@ pub struct Served {
     pub gateway: usize,
     /// The worker that handled the last attempt.
     pub worker: Option<usize>,
+    /// Whether that worker is outside the client's zone, or `None` if no worker is in a zone. A client without a zone
+    /// counts as being in its gateway's.
+    pub is_remote: Option<bool>,
     /// The worker that served the session's previous turn, if there was one.
     pub previous_worker: Option<usize>,
     /// The prompt length.

@@ -79,11 +79,13 @@ impl World {
 
         let (replica_id, mut random) = self.next_replica_id(slot, 0);
         let wall = self.wall_time(slot);
+        let zone = self.zone_setting(slot);
         let state = &mut self.slots[slot];
         let config = NodeConfig {
             cluster: "sim".to_owned(),
             placement_ttl_ms: self.plan.idle_ms,
             expect_peers: self.plan.has_mesh(),
+            zone,
             ..NodeConfig::new(state.name.clone())
         };
 

@@ -34,11 +34,13 @@ impl World {
         for worker in 0..self.engines.len() {
             self.revive_worker(worker);
         }
-        for engine in &mut self.engines {
+        for worker in 0..self.engines.len() {
+            let is_listed = healthy.iter().any(|slot| self.lists(*slot, worker));
+            let engine = &mut self.engines[worker];
             engine.flaps = false;
             engine.is_removed = false;
             // The healthy gateways must converge without the others, so one of them must reach the worker.
-            if !healthy.iter().any(|slot| engine.is_listed_by(*slot)) {
+            if !is_listed {
                 engine.listed_by = u64::MAX;
             }
         }

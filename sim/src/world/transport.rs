@@ -152,6 +152,8 @@ impl World {
     /// Starts the idle timeout on links that just went silent, and resumes routes that can deliver again. Must be
     /// called whenever a partition or a gateway suspension starts or ends.
     pub(super) fn paths_changed(&mut self) {
+        self.update_zone_paths();
+
         for other in 0..self.slots.len() {
             for one in 0..other {
                 if !self.network.is_up(one, other) {

@@ -15,6 +15,7 @@ use covey_router::probes::EngineProcess;
 use super::World;
 use super::event::{Event, FollowUp, ProbeReply};
 use crate::check::invariants::i16_restarts::Scrape;
+use crate::scenario::has_node;
 use crate::workload::MODEL;
 
 /// The number of workers that a gateway probes per round, unless the fleet is very large.
@@ -42,7 +43,7 @@ pub(super) struct Engine {
     pub(super) is_disturbed: bool,
     /// How many times an operator forced a new incarnation.
     pub(super) forced_incarnations: usize,
-    /// A bitmask of the gateways that list this worker.
+    /// A bitmask of the gateways to which service discovery reports this worker.
     pub(super) listed_by: u64,
     /// The first scrape with the highest restart count, if the engine reports no start time.
     pub(super) highest_count: Scrape,
@@ -62,10 +63,6 @@ impl Engine {
             listed_by: u64::MAX,
             highest_count: Scrape::default(),
         }
-    }
-
-    pub(super) const fn is_listed_by(&self, slot: usize) -> bool {
-        crate::scenario::has_node(self.listed_by, slot)
     }
 
     pub(super) fn boot_id(&self) -> u64 {
@@ -150,6 +147,11 @@ impl World {
         }
     }
 
+    /// Returns whether a worker belongs in a gateway's configuration.
+    pub(super) fn lists(&self, slot: usize, worker: usize) -> bool {
+        has_node(self.engines[worker].listed_by, slot) && self.is_zone_listed(slot, worker)
+    }
+
     /// Tells a gateway's router and mesh node whether a worker is in its configuration.
     pub(super) fn set_listed(&mut self, slot: usize, worker: WorkerId, is_listed: bool) {
         if let Some(gateway) = &mut self.slots[slot].gateway {
@@ -167,9 +169,8 @@ impl World {
 
     /// Reports to a gateway whether it lists a worker, unless discovery has removed the worker.
     pub(super) fn report_listing(&mut self, slot: usize, worker: usize) {
-        let engine = &self.engines[worker];
-        if !engine.is_removed {
-            self.set_listed(slot, self.worker_ids.get(worker), engine.is_listed_by(slot));
+        if !self.engines[worker].is_removed {
+            self.set_listed(slot, self.worker_ids.get(worker), self.lists(slot, worker));
         }
     }
 
@@ -195,7 +196,7 @@ impl World {
         };
 
         let mut listing_gateways =
-            (0..self.slots.len()).filter(|gateway| self.engines[worker].is_listed_by(*gateway));
+            (0..self.slots.len()).filter(|gateway| self.lists(*gateway, worker));
         if !listing_gateways.any(|other| other == slot || self.has_stable_link(slot, other)) {
             self.engines[worker].is_disturbed = true;
         }
@@ -240,7 +241,10 @@ impl World {
             return;
         }
         let engine = &self.engines[worker];
-        if engine.is_down || engine.is_removed || !engine.is_listed_by(slot) {
+        if engine.is_down || engine.is_removed || !self.lists(slot, worker) {
+            return;
+        }
+        if inferred.is_none() && self.is_cut_off(slot, worker) {
             return;
         }
 
@@ -312,8 +316,7 @@ impl World {
     pub(super) fn probe_reply(&mut self, reply: ProbeReply) {
         // A gateway cancels the probes of a worker that it no longer lists.
         let worker = self.worker_ids.number(&reply.worker);
-        let is_cancelled =
-            worker.is_some_and(|worker| !self.engines[worker].is_listed_by(reply.node));
+        let is_cancelled = worker.is_some_and(|worker| !self.lists(reply.node, worker));
         if is_cancelled || self.replica_ids[reply.node] != Some(reply.replica_id) {
             return;
         }
@@ -455,7 +458,7 @@ impl World {
 
             for slot in 0..self.slots.len() {
                 self.set_listed(slot, old.clone(), false);
-                self.set_listed(slot, self.worker_ids.get(worker), true);
+                self.report_listing(slot, worker);
             }
         }
 

@@ -23,3 +23,4 @@ mod swarm;
 mod tasks;
 mod trace;
 mod traffic;
+mod zones;

@@ -1,8 +1,9 @@
-// The gateway table: one row per gateway, worst first, with its condition, the evidence for it, and its history.
+// The gateway table: one row per gateway, with its condition, the evidence for it, and its history. The rows are grouped
+// by zone, and the worst come first within each.
 import { attr, el, setText } from '../dom';
 import { byteRate, count, duration, moment, pluralize } from '../format';
 import { TERMS } from '../glossary';
-import { compareNames } from '../order';
+import { compareNames, compareZones } from '../order';
 import { icon } from '../overview/card';
 import { Panel, type Scene } from '../panel';
 import type { Condition } from '../snapshot';
@@ -46,6 +47,7 @@ export class Gateways extends Panel {
   private readonly toggle = el('button', { type: 'button', class: 'more' });
   private readonly faults = el('p', { class: 'quiet' });
   private rows = new Map<string, GatewayRow>();
+  private headings = new Map<string, HTMLElement>();
   private showsAll = false;
   private scene: Scene | null = null;
 
@@ -67,7 +69,7 @@ export class Gateways extends Panel {
   protected paint(scene: Scene): string | null {
     this.scene = scene;
     const { entry, store, window, simulated, snapshot } = scene;
-    const gateways = [...entry.derived.health.values()].sort(compareHealth);
+    const gateways = byUrgency([...entry.derived.health.values()]);
     if (gateways.length === 0) return 'No gateway is running.';
 
     const peers = gateways.filter(({ condition }) => isMember(condition)).length - 1;
@@ -77,14 +79,18 @@ export class Gateways extends Panel {
     // Reuse the existing rows, so that a text selection survives new snapshots.
     const previous = this.rows;
     this.rows = new Map();
-    for (const gateway of this.showsAll ? gateways : gateways.slice(0, ROWS_MAX)) {
+    const shown = (this.showsAll ? gateways : gateways.slice(0, ROWS_MAX)).toSorted(compareZones);
+    for (const gateway of shown) {
       const row = previous.get(gateway.name) ?? new GatewayRow((fraction) => this.seekTo(fraction));
       row.draw(gateway, scene, peers, isSplit);
       row.drawHistory(periods(entries, gateway.name), scene);
       this.rows.set(gateway.name, row);
     }
-    const haveRowsChanged = [...previous.keys()].join() !== [...this.rows.keys()].join();
-    if (haveRowsChanged) this.tbody.replaceChildren(...[...this.rows.values()].map(({ root }) => root));
+    const elements = this.withHeadings(shown, gateways);
+    const { children } = this.tbody;
+    const haveRowsChanged =
+      elements.length !== children.length || elements.some((row, index) => row !== children[index]);
+    if (haveRowsChanged) this.tbody.replaceChildren(...elements);
 
     const range = [window.from_ms, window.to_ms].map((t_ms) => moment(t_ms, simulated, false));
     setText(this.historyTitle, `History, ${range.join(' to ')}`);
@@ -101,11 +107,38 @@ export class Gateways extends Panel {
     this.tbody.style.setProperty('--cursor', `${position}%`);
   }
 
+  /** Returns the rows of the `shown` gateways. If there are zones, a heading sums up `all` gateways in each. */
+  private withHeadings(shown: GatewayHealth[], all: GatewayHealth[]): HTMLElement[] {
+    const hasZones = all.some(({ zone }) => zone !== undefined);
+    const previous = this.headings;
+    this.headings = new Map();
+
+    const elements: HTMLElement[] = [];
+    for (const { name, zone } of shown) {
+      const title = zone === undefined ? 'No zone' : `Zone ${zone}`;
+      if (hasZones && !this.headings.has(title)) {
+        const heading = previous.get(title) ?? createHeading();
+        const counts = listConditions(all.filter((gateway) => gateway.zone === zone));
+        setText(heading.firstElementChild as HTMLElement, `${title}: ${counts}`);
+        this.headings.set(title, heading);
+        elements.push(heading);
+      }
+
+      const row = this.rows.get(name);
+      if (row) elements.push(row.root);
+    }
+    return elements;
+  }
+
   private seekTo(fraction: number): void {
     if (!this.scene) return;
     const { from_ms, to_ms } = this.scene.window;
     this.seek(from_ms + fraction * (to_ms - from_ms));
   }
+}
+
+function createHeading(): HTMLElement {
+  return el('tr', { class: 'zone' }, el('th', { scope: 'rowgroup', colspan: COLUMNS.length + 3 }));
 }
 
 class GatewayRow {
@@ -186,19 +219,35 @@ function windowPercent(t_ms: number, { window: { from_ms, to_ms } }: Scene): num
   return 100 * Math.max(0, Math.min(1, (t_ms - from_ms) / Math.max(1, to_ms - from_ms)));
 }
 
-function compareHealth(one: GatewayHealth, other: GatewayHealth): number {
-  return (
-    WORST_FIRST.indexOf(one.condition) - WORST_FIRST.indexOf(other.condition) || compareNames(one.name, other.name)
-  );
+/** Sorts gateways worst first. Among equals, the zones take turns, so that a shortened table still shows them all. */
+export function byUrgency<Gateway extends Pick<GatewayHealth, 'name' | 'zone' | 'condition'>>(
+  gateways: Gateway[],
+): Gateway[] {
+  const turns = new Map<string, number>();
+  const ranked = gateways
+    .toSorted((one, other) => compareNames(one.name, other.name))
+    .map((gateway) => {
+      const group = `${gateway.condition} ${gateway.zone ?? ''}`;
+      const turn = turns.get(group) ?? 0;
+      turns.set(group, turn + 1);
+      return { gateway, severity: WORST_FIRST.indexOf(gateway.condition), turn };
+    });
+
+  ranked.sort((one, other) => one.severity - other.severity || one.turn - other.turn);
+  return ranked.map(({ gateway }) => gateway);
 }
 
 /** Counts gateways by condition, as in "52 (2 lagging, 50 in sync)". */
 function describeCounts(gateways: GatewayHealth[]): string {
+  return `${gateways.length} (${listConditions(gateways)})`;
+}
+
+function listConditions(gateways: GatewayHealth[]): string {
   const counts = Object.entries(CONDITIONS).flatMap(([name, { label }]) => {
     const { length } = gateways.filter(({ condition }) => condition === name);
     return length === 0 ? [] : [`${length} ${label.toLowerCase()}`];
   });
-  return `${gateways.length} (${counts.join(', ')})`;
+  return counts.join(', ');
 }
 
 /** Says when a condition began, as in "13:05:41 (15 s ago)". */

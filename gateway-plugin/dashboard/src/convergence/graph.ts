@@ -8,6 +8,7 @@ import {
   isLossy,
   isSlow,
   roundTrip,
+  shortName,
   works,
   type Link,
   type Member,
@@ -72,9 +73,17 @@ function drawNode({ gateway, label }: Member, centre: Point): SVGElement {
     { class: 'node', 'data-word': style.word, transform: translate(centre) },
     svg('title', {}, gateway.name),
     plate(NODE),
+    ...(gateway.zone === undefined ? [] : [drawZoneTag(gateway.zone)]),
     svg('text', { y: -8 }, label),
     svg('text', { y: 11, class: 'condition' }, style.label),
   );
+}
+
+/** Draws a zone's name on the upper edge of a node. */
+function drawZoneTag(zone: string): SVGElement {
+  const name = shortName(zone);
+  const attributes = { class: 'zone-tag', transform: translate({ x: 0, y: -NODE.height / 2 }) };
+  return svg('g', attributes, plate({ width: 16 + 6.6 * name.length, height: 16 }), svg('text', {}, name));
 }
 
 function drawLabel(link: Link, centre: Point): SVGElement {

@@ -28,7 +28,7 @@ export function isMember(condition: Condition): boolean {
 
 /** What the gateway table shows of one snapshot. */
 type Observation = HealthView &
-  Pick<GatewayView, 'name' | 'clock_ahead_ms' | 'propagation_p99_ms' | 'sent_bytes_per_s'>;
+  Pick<GatewayView, 'name' | 'zone' | 'clock_ahead_ms' | 'propagation_p99_ms' | 'sent_bytes_per_s'>;
 
 export interface GatewayHealth extends Observation {
   /** How long the condition has lasted. */
@@ -45,8 +45,8 @@ export class HealthTracker {
   /** Returns each gateway's health by name. `t_ms` must never decrease. */
   next(snapshot: MeshSnapshot, t_ms: number): Map<string, GatewayHealth> {
     const current = new Map<string, GatewayHealth>();
-    for (const { name, health, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s } of snapshot.gateways) {
-      const observation = { name, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s, ...health };
+    for (const { name, zone, health, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s } of snapshot.gateways) {
+      const observation = { name, zone, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s, ...health };
       current.set(name, this.withDuration(observation, t_ms));
     }
 

@@ -9,12 +9,14 @@ import { drawGraph, fitsGraph } from './graph';
 import { drawMatrix, drawSwatch } from './matrix';
 import {
   GRADES,
+  SLOW_RTT_BETWEEN_ZONES_MS,
   WORST_FIRST,
   describeLink,
   describeLinks,
   highest,
   isLossy,
   isSlow,
+  membersByZone,
   roundTrip,
   topology,
   works,
@@ -37,13 +39,16 @@ export class Links extends Panel {
   private readonly filter = el('select', { 'aria-label': 'Links to list' });
   private readonly rows = el('tbody');
   private readonly note = el('p', { class: 'quiet' });
+  private readonly zoneLimit = el('span', { hidden: true }, `(${SLOW_RTT_BETWEEN_ZONES_MS} ms between zones)`);
   private mesh: Topology = { members: [], links: [] };
 
   constructor() {
     super('links', 'Links between gateways', TERMS.links);
     this.showsWhenEmpty = true;
-    for (const grade of WORST_FIRST.toReversed())
-      this.legend.append(el('span', { class: 'key' }, drawSwatch(grade), GRADES[grade].label));
+    for (const grade of WORST_FIRST.toReversed()) {
+      const exception = grade === 'slow' ? this.zoneLimit : null;
+      this.legend.append(el('span', { class: 'key' }, drawSwatch(grade), GRADES[grade].label, exception));
+    }
 
     const header = el('tr', {}, ...['Link', 'Round trip', 'Loss'].map((label) => el('th', { scope: 'col' }, label)));
     const table = el('table', {}, el('thead', {}, header), this.rows);
@@ -65,6 +70,7 @@ export class Links extends Panel {
     if (!scene) return TOO_OLD;
 
     this.mesh = topology(scene.snapshot.gateways);
+    this.zoneLimit.hidden = membersByZone(this.mesh.members).size < 2;
     const [worst] = this.mesh.links;
     if (!worst) return 'A single gateway has no links. If you expected more gateways, check `--mesh-seeds`.';
 

@@ -7,7 +7,9 @@ import {
   WORST_FIRST,
   isUnreachable,
   linkBetween,
+  membersByZone,
   roundTrip,
+  shortName,
   works,
   type Grade,
   type Link,
@@ -41,8 +43,10 @@ export function drawMatrix(
   heightMax: number,
   onHover: (link: Link | null) => void,
 ): SVGElement {
-  const margin = Math.ceil(10 + CHAR_PX * Math.max(...members.map(({ label }) => label.length)));
-  const cell_px = Math.max(2, Math.floor((Math.min(width, heightMax) - margin) / members.length));
+  const zones = membersByZone(members);
+  const margin = widthOf(members.map(({ label }) => label));
+  const zoneMargin = zones.size === 0 ? 0 : widthOf([...zones.keys()].map(shortName));
+  const cell_px = Math.max(2, Math.floor((Math.min(width - zoneMargin, heightMax) - margin) / members.length));
   const hasNumbers = cell_px >= NUMBERS_PX;
 
   const grid = svg('g', { transform: `scale(${cell_px})` });
@@ -61,8 +65,14 @@ export function drawMatrix(
   const size = margin + cell_px * members.length;
   const root = svg(
     'svg',
-    { class: 'matrix', width: size, height: size, viewBox: `${-margin} ${-margin} ${size} ${size}` },
+    {
+      class: 'matrix',
+      width: size + zoneMargin,
+      height: size,
+      viewBox: `${-margin} ${-margin} ${size + zoneMargin} ${size}`,
+    },
     grid,
+    ...[...zones].flatMap(([name, inZone]) => drawZone(name, inZone, cell_px, members.length)),
     ...overlays,
     ...drawNames(members, circled, cell_px),
   );
@@ -82,6 +92,21 @@ export function drawSwatch(grade: Grade): SVGElement {
     { class: 'swatch', viewBox: '0 0 1 1', 'aria-hidden': 'true' },
     drawCells(grade, [[0, 0]], 1, true),
   );
+}
+
+/** Returns the width of a margin that fits each of these labels. */
+function widthOf(labels: string[]): number {
+  return Math.ceil(10 + CHAR_PX * Math.max(...labels.map(({ length }) => length)));
+}
+
+/** Outlines the links within a zone, and names the zone to the right of its rows. */
+function drawZone(name: string, members: Member[], cell_px: number, columns: number): SVGElement[] {
+  const start = (members[0]?.position ?? 0) * cell_px - 0.5;
+  const side = members.length * cell_px;
+  return [
+    svg('rect', { class: 'zone', x: start, y: start, width: side, height: side }),
+    svg('text', { class: 'zone-name', x: columns * cell_px + 6, y: start + side / 2 }, shortName(name)),
+  ];
 }
 
 function cellsOf({ one, other }: Link): Cell[] {

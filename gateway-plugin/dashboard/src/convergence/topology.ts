@@ -2,11 +2,13 @@
 //
 // The grades are a colour scale, not a diagnosis. Only the gateway decides whether something is an incident.
 import { duration, percent, pluralize } from '../format';
-import { compareNames } from '../order';
+import { compareNames, compareZones } from '../order';
 import { LINK, type GatewayView, type LinkView } from '../snapshot';
 
 /** Round trips within one region are much shorter than this. */
 const SLOW_RTT_MS = 30;
+/** Round trips between continents are shorter than this. */
+export const SLOW_RTT_BETWEEN_ZONES_MS = 400;
 /** An idle link is measured over about 150 packets, so one or two stray losses stay below this ratio. */
 const LOSSY_RATIO = 0.02;
 const LABEL_CHARS_MAX = 12;
@@ -45,7 +47,7 @@ export interface Link {
 }
 
 export interface Topology {
-  /** The unreachable gateways come last, so that a partition forms blocks in the matrix. */
+  /** Sorted by zone. Within a zone, the unreachable gateways come last, so that a partition forms blocks in the matrix. */
   members: Member[];
   /** Worst first. */
   links: Link[];
@@ -54,7 +56,10 @@ export interface Topology {
 export function topology(gateways: GatewayView[]): Topology {
   const present = gateways.filter(({ left }) => !left);
   present.sort(
-    (one, other) => Number(isUnreachable(one)) - Number(isUnreachable(other)) || compareNames(one.name, other.name),
+    (one, other) =>
+      compareZones(one, other) ||
+      Number(isUnreachable(one)) - Number(isUnreachable(other)) ||
+      compareNames(one.name, other.name),
   );
   const members = present.map((gateway, position) => ({
     gateway,
@@ -71,7 +76,23 @@ export function isUnreachable({ health }: GatewayView): boolean {
   return health.condition === 'unreachable';
 }
 
-export const isSlow = ({ rtt_ms }: Link): boolean => (rtt_ms ?? 0) >= SLOW_RTT_MS;
+/** Returns whether a link's round trip is longer than the distance between its gateways explains. */
+export function isSlow({ one, other, rtt_ms }: Link): boolean {
+  const zones = [one.gateway.zone, other.gateway.zone];
+  const isBetweenZones = !zones.includes(undefined) && zones[0] !== zones[1];
+  return (rtt_ms ?? 0) >= (isBetweenZones ? SLOW_RTT_BETWEEN_ZONES_MS : SLOW_RTT_MS);
+}
+
+/** Returns the members of each zone, which are adjacent in the drawing. */
+export function membersByZone(members: Member[]): Map<string, Member[]> {
+  const zones = new Map<string, Member[]>();
+  for (const member of members) {
+    const { zone } = member.gateway;
+    if (zone !== undefined) zones.set(zone, [...(zones.get(zone) ?? []), member]);
+  }
+  return zones;
+}
+
 export const isLossy = ({ loss }: Link): boolean => (loss ?? 0) >= LOSSY_RATIO;
 export const works = ({ grade }: Link): boolean => grade !== 'down' && grade !== 'unknown';
 
@@ -113,7 +134,7 @@ export function describeLinks(links: Link[]): string {
 
 /** Describes a link in full, for its tooltip. */
 export function describeLink(link: Link): string {
-  const names = [link.one.gateway.name, link.other.gateway.name];
+  const names = [link.one.gateway, link.other.gateway].map(({ name, zone }) => (zone ? `${name} (${zone})` : name));
   if (!works(link)) return `${names.join(' ↔ ')}: ${GRADES[link.grade].label.toLowerCase()}`;
 
   const losses = link.losses.map((loss, end) => `Loss from ${names[end]}: ${percent(loss)}`);
@@ -148,7 +169,7 @@ function compareLinks(one: Link, other: Link): number {
 }
 
 /** Drops a host's domain, and then keeps the end of a long name, which is where the names of pods differ. */
-function shortName(name: string): string {
+export function shortName(name: string): string {
   if (name.length <= LABEL_CHARS_MAX) return name;
   const host = name.replace(/\.[a-z].*/i, '');
   return host.length <= LABEL_CHARS_MAX ? host : `…${host.slice(1 - LABEL_CHARS_MAX)}`;

@@ -24,6 +24,7 @@ const RANKINGS: Record<string, string> = {
 
 const COLUMNS: Column<ListedWorker>[] = [
   { name: 'name', label: 'Worker', text: ({ id }) => id },
+  { name: 'zone', label: 'Zone', text: ({ zone }) => zone ?? '–' },
   {
     name: 'state',
     label: 'State',
@@ -86,13 +87,8 @@ export class Workers extends Panel {
     'aria-label': 'Search for a worker; Enter opens the first one',
   });
   private readonly note = el('span', { class: 'quiet', role: 'status' });
-  private readonly table = new Table<ListedWorker>({
-    label: 'Workers',
-    columns: COLUMNS,
-    id: ({ id }) => id,
-    onSelect: ({ id }) => this.open(id),
-    onSort: () => this.repaint(),
-  });
+  private hasZones = false;
+  private table = this.createTable();
   private readonly details = new WorkerDetails(() => this.close());
   private readonly search = new LiveSearch(() => this.repaint());
   private scene: Scene | null = null;
@@ -130,6 +126,7 @@ export class Workers extends Panel {
     if (snapshot.workers.length === 0)
       return 'There are no workers. List them under `workers` in the configuration, or check service discovery.';
 
+    this.setHasZones(snapshot.zones !== undefined);
     const text = this.input.value.trim();
     const column = this.table.sort?.column.name ?? '';
     const ranking = column in RANKINGS ? column : null;
@@ -143,6 +140,26 @@ export class Workers extends Panel {
     setText(this.note, scene.note + statusLine(result, text, column));
     this.showDetails(result.workers, scene);
     return null;
+  }
+
+  private createTable(): Table<ListedWorker> {
+    return new Table({
+      label: 'Workers',
+      columns: COLUMNS.filter(({ name }) => name !== 'zone' || this.hasZones),
+      id: ({ id }) => id,
+      onSelect: ({ id }) => this.open(id),
+      onSort: () => this.repaint(),
+    });
+  }
+
+  /** Adds or removes the zone column, which takes a new table. */
+  private setHasZones(hasZones: boolean): void {
+    if (hasZones === this.hasZones) return;
+    this.hasZones = hasZones;
+
+    const previous = this.table;
+    this.table = this.createTable();
+    previous.root.replaceWith(this.table.root);
   }
 
   private repaint(): void {

@@ -24,6 +24,12 @@ workers:
 # of vllm:num_requests_waiting. See docs/autoscaling.md.
 admissionControl: null
 
+# The zone of this release's pods, and of the workers in `workers`. List other zones' workers in `config.workers`.
+# See docs/zones.md.
+zone: ""
+# Gateways outside this release through which the pods also join the mesh, as HOST:PORT.
+extraSeeds: []
+
 image:
   # The default is the image that `make image` builds.
   repository: localhost/covey
@@ -104,6 +110,8 @@ networkPolicy:
   enabled: true
   # Who may send requests, in the format of a NetworkPolicy's `from` field. An empty list allows everyone.
   clients: []
+  # Who else may reach the mesh port, such as the gateways of other zones. An empty list allows no one.
+  mesh: []
   # Who else may reach the admin port. An empty list allows no one.
   admin:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}

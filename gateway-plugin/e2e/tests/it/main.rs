@@ -78,3 +78,5 @@ mod usage_convergence;
 mod waiting;
 mod websocket;
 mod workers;
+#[cfg(target_os = "linux")]
+mod zones;

@@ -50,6 +50,7 @@ const LABELS: &[&str] = &[
     "version",
     "where",
     "worker",
+    "zone",
 ];
 
 /// Returns the metrics of a gateway that has a peer and has handled requests, when all series exist.
@@ -134,11 +135,12 @@ const WITHOUT_SAMPLE: [&str; 6] = [
     "covey_fleet_model_cheapest_worker",
 ];
 
-/// Returns whether a metric is one of those, or needs keys or streams.
+/// Returns whether a metric is one of those, or needs keys, streams or zones. `zones::watch` checks the latter.
 fn can_lack_samples(name: &str) -> bool {
     WITHOUT_SAMPLE.contains(&name)
         || name.starts_with("covey_fleet_tenant_")
         || name.contains("_ttft_p")
+        || name.contains("_zone_")
 }
 
 /// Returns the metrics that occur in queries or descriptions.

@@ -5,6 +5,7 @@ mod endpoints_max;
 mod envoy;
 mod hostile;
 mod prefill;
+mod zones;
 
 use covey::WorkerSpec;
 use covey_gateway::picker::messages::{BodyMode, HttpTrailers, Part, Reply, ServingStatus};

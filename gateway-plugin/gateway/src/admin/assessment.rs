@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use covey_status::text::duration;
 use covey_status::{
     FeedCounts, GatewayView, Incident, MeshSnapshot, ModelView, ResultsView, SILENT_MS_MAX,
-    Serving, ServingView, TenantView, Verdict,
+    Serving, ServingView, TenantView, Verdict, ZoneView,
 };
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,12 @@ pub struct Assessment {
     pub groups: BTreeMap<String, u32>,
     /// Worker counts by the state of their KV event feed.
     pub feeds: FeedCounts,
+    /// The zones, sorted by name. Empty if no gateway or worker has one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<ZoneView>,
+    /// The fraction of the last minute's requests that a worker in another zone served.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spillover_ratio: Option<f64>,
 }
 
 impl Assessment {
@@ -74,6 +80,8 @@ impl Assessment {
                 .collect(),
             groups: snapshot.gateways.iter().filter_map(group).collect(),
             feeds: snapshot.feeds,
+            zones: snapshot.zones.clone(),
+            spillover_ratio: snapshot.spillover_ratio,
         }
     }
 

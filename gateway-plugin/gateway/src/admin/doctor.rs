@@ -53,6 +53,7 @@ impl DoctorReport {
         let fleet = router.fleet_snapshot();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let warnings = config.warnings().into_iter();
+        let found = gateway.services.found.lock().clone();
 
         Self {
             incidents: assessment.incidents,
@@ -63,6 +64,7 @@ impl DoctorReport {
                 .filter_map(|model| model.surplus_hits_hint)
                 .collect(),
             warnings: warnings
+                .chain(config.workers.zone_clashes(&found))
                 .chain(gateway.lifecycle.refused_workers())
                 .chain(cache_size_warning(router))
                 .collect(),

@@ -14,7 +14,7 @@ use covey_mesh_net::{AddressProblem, NetSnapshot, RefusalCause, SavedState, Wire
 use covey_router::{Instant, Outcome};
 use covey_status::own::{LocalProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;
-use covey_status::{IncidentKind, KEYS_SETTING, SECRETS_SETTING, VERSION_SETTING};
+use covey_status::{IncidentKind, KEYS_SETTING, SECRETS_SETTING, VERSION_SETTING, WORKERS_SETTING};
 use strum::VariantArray as _;
 
 use crate::config::{ClientProtocol, Service};
@@ -123,7 +123,10 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
         .collect();
     let hash = short_hash(&names.join("\n"));
     if config.protocol != ClientProtocol::Embedded {
-        settings.push(("workers", format!("{} ({hash})", counts.join(" and "))));
+        settings.push((
+            WORKERS_SETTING,
+            format!("{} ({hash})", counts.join(" and ")),
+        ));
     }
 
     // An endpoint picker has no API keys, because Envoy handles authentication.

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
-use covey::WorkerId;
+use covey::{WorkerId, ZoneName};
 use covey_router::Router;
 use covey_router::workers::{Drain, Worker};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::config::{ClientProtocol, endpoint};
+use crate::config::{ClientProtocol, endpoint, zones};
 use crate::gateway::Gateway;
 
 /// How long to wait for a newly probed worker's record.
@@ -34,12 +34,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Marks a drain response for a worker that never started, which tells the CLI that there is nothing to wait for.
 pub(crate) const NEVER_UP: &str = "has never been up, and has no requests";
 
-/// The parameters of every endpoint except `/workers/drain`.
+/// The parameters of every endpoint except `/workers/add` and `/workers/drain`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WorkerParams {
-    /// A worker ID, or `[ID=]URL` when adding a worker.
+    /// A worker ID.
     worker: String,
+}
+
+/// The parameters of `/workers/add`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct AddParams {
+    /// `[ID=]URL`, or the ID of an existing worker.
+    worker: String,
+    /// The worker's zone. A gateway that has a zone requires one for a new worker.
+    zone: Option<String>,
 }
 
 /// The parameters of `/workers/drain`.
@@ -266,14 +276,14 @@ fn active_requests(router: &Router, worker: &Arc<Worker>) -> u32 {
 
 /// Adds a worker, or cancels the drain of an existing one.
 ///
-/// Responds with 422 if the address is unusable, and with 503 if the mesh thread is busy.
+/// Responds with 422 if the address or the zone is unusable, and with 503 if the mesh thread is busy.
 pub(super) async fn serve_add(
     State(gateway): State<Arc<Gateway>>,
-    Json(WorkerParams { worker }): Json<WorkerParams>,
+    Json(AddParams { worker, zone }): Json<AddParams>,
 ) -> Reply {
     let invalid = |error: String| (StatusCode::UNPROCESSABLE_ENTITY, format!("{error}\n"));
     let config = gateway.config();
-    let parsed = config.workers.added(&worker);
+    let parsed = config.workers.added(&worker, zone.as_deref());
 
     // An existing worker matches either by name, or by both ID and URL.
     let is_requested = |known: &Arc<Worker>| {
@@ -281,14 +291,23 @@ pub(super) async fn serve_add(
         known.id().name() == worker
             || spec.is_some_and(|spec| spec.id == *known.id() && spec.url == known.spec().url)
     };
-    let ids: Vec<_> = gateway
+    let existing: Vec<_> = gateway
         .router()
         .fleet_snapshot()
         .workers()
         .filter(|known| is_requested(known))
-        .map(|known| known.id().clone())
+        .map(|known| known.spec())
         .collect();
-    if !ids.is_empty() {
+    if let Some(first) = existing.first() {
+        let current_zone = first.zone.as_ref().map(ZoneName::as_str);
+        if zone.is_some() && zone.as_deref() != current_zone {
+            return invalid(format!(
+                "{worker} already exists {}; to change its zone, remove it first",
+                zones::describe(current_zone)
+            ));
+        }
+
+        let ids: Vec<_> = existing.iter().map(|spec| spec.id.clone()).collect();
         return set_drain(&gateway, &ids, None, || format!("{worker} gets requests")).await;
     }
 
@@ -296,6 +315,13 @@ pub(super) async fn serve_add(
         Ok(spec) => spec,
         Err(error) => return invalid(error.to_string()),
     };
+    if let Some(own_zone) = &config.covey.mesh.zone
+        && spec.zone.is_none()
+    {
+        return invalid(format!(
+            "{worker} needs a zone, or it would get prompts from every zone; for this gateway's zone, add --zone {own_zone}"
+        ));
+    }
     if matches!(config.protocol, ClientProtocol::Picker { .. }) && endpoint(&spec.url).is_none() {
         return invalid(format!(
             "{} is not http://IP:PORT; Envoy needs the address of a worker",

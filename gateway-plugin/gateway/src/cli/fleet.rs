@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use covey_status::{PoolDetails, WorkerDetails};
 
-/// Formats a table with one row per worker.
+/// Formats a table with one row per worker. If any worker has a zone, the table has a column for it.
 pub(super) fn worker_table(workers: &[WorkerDetails]) -> String {
     let header = [
         "WORKER",
@@ -22,16 +22,29 @@ pub(super) fn worker_table(workers: &[WorkerDetails]) -> String {
         .map(|worker| worker.view.id.chars().count())
         .fold(header[0].len(), usize::max);
 
+    let rows = std::iter::once(header).chain(workers.iter().map(worker_row));
+
     let mut out = String::new();
-    for [id, state, requests, cache, context, models] in
-        std::iter::once(header).chain(workers.iter().map(worker_row))
-    {
+    for ([id, state, requests, cache, context, models], zone) in rows.zip(zone_column(workers)) {
         let _ = writeln!(
             out,
-            "{id:<id_width$}  {state:<11}  {requests:>8}  {cache:>14}  {context:>8}  {models}"
+            "{id:<id_width$}  {zone}{state:<11}  {requests:>8}  {cache:>14}  {context:>8}  {models}"
         );
     }
     out
+}
+
+/// Returns the padded cells of the `ZONE` column, starting with its header. All are empty if no worker has a zone.
+fn zone_column(workers: &[WorkerDetails]) -> Vec<String> {
+    let zones = workers.iter().map(|worker| worker.view.zone.as_deref());
+    if zones.clone().all(|zone| zone.is_none()) {
+        return vec![String::new(); 1 + workers.len()];
+    }
+
+    let cells = std::iter::once("ZONE").chain(zones.map(|zone| zone.unwrap_or("-")));
+    let width = cells.clone().map(|cell| cell.chars().count()).max();
+    let width = width.unwrap_or(0);
+    cells.map(|cell| format!("{cell:<width$}  ")).collect()
 }
 
 fn worker_row(worker: &WorkerDetails) -> [String; 6] {

@@ -30,6 +30,10 @@ pub struct GatewayArgs {
     /// TCP address for the admin API, dashboard, metrics and health checks. Default: 127.0.0.1:9080.
     #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
     pub admin_listen: Option<SocketAddr>,
+    /// The zone that this gateway is in. It prefers the workers whose `zone` setting is the same. Default: none (all
+    /// workers count as local).
+    #[arg(long, env = "COVEY_ZONE", value_name = "NAME")]
+    pub zone: Option<String>,
     /// Inference worker (repeatable or comma-separated). The URL is used as the ID if none is given. Default: the
     /// workers in the configuration file.
     #[arg(
@@ -158,6 +162,11 @@ impl GatewayArgs {
         }
         if let Some(admin_listen) = self.admin_listen {
             settings.admin_listen = admin_listen;
+        }
+        if let Some(zone) = &self.zone
+            && !zone.trim().is_empty()
+        {
+            settings.zone = Some(zone.clone());
         }
         if let Some(state_dir) = &self.state_dir {
             settings.state_dir = Some(state_dir.clone());

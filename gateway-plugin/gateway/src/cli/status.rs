@@ -1,10 +1,11 @@
 //! The `covey status` command. The admin port serves the same text at `/plain`.
 //!
 //! The output starts with two verdicts from [`covey_status`]: whether requests are being served, and whether the
-//! gateways' replicas of the coverage have converged. Incidents, request statistics, gateways and workers follow.
+//! gateways' replicas of the coverage have converged. Incidents, request statistics, zones, gateways and workers follow.
 //! Lists are truncated to fit on a screen, with unhealthy entries first.
 
 mod results_text;
+mod zones_text;
 
 use std::fmt::Write as _;
 
@@ -55,6 +56,7 @@ pub(crate) fn render(report: &MeshReport) -> String {
                 .iter()
                 .map(|(id, results)| results_text::row(id, results)),
         ),
+        zones(assessment),
         gateways(report),
         workers(report),
     ];
@@ -146,6 +148,24 @@ fn results_table(subject: &str, rows: impl ExactSizeIterator<Item = [String; 7]>
     table(&lines) + more
 }
 
+/// Formats the zone table, followed by the total spillover. Returns an empty string if there are no zones.
+fn zones(assessment: &Assessment) -> String {
+    let (shown, hidden) = split_visible(&assessment.zones);
+    if shown.is_empty() {
+        return String::new();
+    }
+
+    let mut rows = vec![zones_text::HEADER.map(str::to_owned)];
+    rows.extend(shown.iter().map(zones_text::row));
+    let mut text = table(&rows);
+    if !hidden.is_empty() {
+        let _ = writeln!(text, "and {} more zones; --json shows all", hidden.len());
+    }
+
+    text.extend(assessment.spillover_ratio.map(zones_text::spillover));
+    text
+}
+
 /// Formats the gateway table, followed by the versions and secrets in use. This gateway comes first, then peers that
 /// are out of sync, and peers that have left come last.
 fn gateways(report: &MeshReport) -> String {
@@ -156,6 +176,7 @@ fn gateways(report: &MeshReport) -> String {
     };
     let header = [
         "GATEWAY",
+        "ZONE",
         "STATE",
         "REPLICA",
         "ROUND TRIP",
@@ -165,6 +186,7 @@ fn gateways(report: &MeshReport) -> String {
     let local_address = report.config.advertised.as_deref().unwrap_or("-");
     let local_row = [
         &status.name,
+        status.zone.as_deref().unwrap_or("-"),
         &local_state,
         "this one",
         "-",
@@ -175,11 +197,12 @@ fn gateways(report: &MeshReport) -> String {
 
     let is_equal = |peer: &PeerStatus| compare_replica(report, peer) == "equal";
     let mut peers: Vec<&PeerStatus> = status.peers.iter().collect();
-    peers.sort_by_key(|peer| (!peer.is_expected(), is_equal(peer)));
+    peers.sort_by_key(|peer| (!peer.is_expected(), is_equal(peer), &peer.zone));
     let (shown, hidden) = split_visible(&peers);
     rows.extend(shown.iter().map(|peer| {
         [
             peer.name.clone(),
+            peer.zone.as_deref().unwrap_or("-").to_owned(),
             peer_state(report, peer).to_owned(),
             compare_replica(report, peer).to_owned(),
             or_dash(peer.rtt_us, |us| format!("{:.2} ms", us as f64 / 1e3)),
@@ -192,7 +215,15 @@ fn gateways(report: &MeshReport) -> String {
         ]
     }));
 
-    let mut text = table(&rows);
+    let has_zones = status.zone.is_some() || peers.iter().any(|peer| peer.zone.is_some());
+    let mut text = if has_zones {
+        table(&rows)
+    } else {
+        let without_zone = |[name, _, state, replica, rtt, reply, address]: [String; 7]| {
+            [name, state, replica, rtt, reply, address]
+        };
+        table(&rows.into_iter().map(without_zone).collect::<Vec<_>>())
+    };
     if !hidden.is_empty() {
         let equal = hidden.iter().filter(|peer| is_equal(peer)).count();
         let more = hidden.len();

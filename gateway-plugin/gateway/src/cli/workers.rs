@@ -31,7 +31,8 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
     let (action, body) = match &args.command {
         WorkersCommand::List { json } => return list(&client, *json).await,
         WorkersCommand::Forget { workers } => return forget(&client, args, workers).await,
-        WorkersCommand::Add { worker } => ("add", json!({"worker": worker})),
+        WorkersCommand::Add { worker, zone: None } => ("add", json!({"worker": worker})),
+        WorkersCommand::Add { worker, zone } => ("add", json!({"worker": worker, "zone": zone})),
         WorkersCommand::Drain { worker, grace, .. } => (
             "drain",
             json!({"worker": worker, "grace_ms": grace.as_millis() as u64}),

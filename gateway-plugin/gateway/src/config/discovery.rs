@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use covey::{ModelName, WorkerSpec};
+use covey::{ModelName, WorkerSpec, ZoneName};
 use url::{Host, Url};
 
 use super::error::ConfigError;
 use super::settings::{Discovery, EngineSettings, Settings, WorkerSettings};
-use super::workers;
+use super::{workers, zones};
 
 /// A DNS name or Kubernetes object that resolves to workers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,15 +92,27 @@ impl WorkerList {
         self.services.iter().map(|(service, _)| service)
     }
 
+    /// Returns the `[[workers]]` entries: first the static workers, and then the services.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &WorkerSettings> {
+        let services = self.services.iter().map(|(_, entry)| entry);
+        self.static_workers.iter().chain(services)
+    }
+
     /// Returns the sorted names of the static workers and services, which gateways compare to detect config drift.
-    pub(crate) fn names(&self) -> Vec<&str> {
-        let static_workers =
-            (self.static_workers.iter()).map(|worker| worker.id.as_ref().unwrap_or(&worker.url));
-        let services = self.services.iter().map(|(_, worker)| &worker.url);
-        let names = static_workers
-            .chain(services)
-            .map(|name| name.trim_end_matches('/'));
-        let mut names: Vec<&str> = names.collect();
+    /// A name is followed by its zone, if it has one.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let static_workers = (self.static_workers.iter())
+            .map(|worker| (worker.id.as_ref().unwrap_or(&worker.url), &worker.zone));
+        let services = (self.services.iter()).map(|(_, worker)| (&worker.url, &worker.zone));
+
+        let mut names = Vec::new();
+        for (name, zone) in static_workers.chain(services) {
+            let name = name.trim_end_matches('/');
+            names.push(match zone {
+                Some(zone) => format!("{name} in {zone}"),
+                None => name.to_owned(),
+            });
+        }
         names.sort_unstable();
         names
     }
@@ -112,6 +124,50 @@ impl WorkerList {
             models.extend(workers::overrides(worker)?.models);
         }
         Ok(models)
+    }
+
+    /// Returns the zones of the services. These zones are listed even while a service is scaled to zero.
+    pub(super) fn service_zones(&self) -> Result<Vec<ZoneName>, ConfigError> {
+        let mut names = Vec::new();
+        for (_, entry) in &self.services {
+            names.extend(zones::parse("workers.zone", entry.zone.as_deref())?);
+        }
+        Ok(names)
+    }
+
+    /// Returns a warning for each service that has found an address which an earlier entry lists in another zone.
+    ///
+    /// [`Self::with_discovered`] keeps the earlier entry. An error there would stop all discovery, although the clash
+    /// may only mean that a deleted pod's address has been reused.
+    pub(crate) fn zone_clashes(&self, found: &Found) -> Vec<String> {
+        let mut first_entries: BTreeMap<String, &WorkerSettings> = self
+            .static_workers
+            .iter()
+            .map(|entry| (canonical_url(&entry.url), entry))
+            .collect();
+
+        let mut warnings = Vec::new();
+        for (service, entry) in &self.services {
+            let mut clash = None;
+            for address in found.get(service).into_iter().flat_map(Addresses::keys) {
+                let first = *first_entries.entry(address_url(address)).or_insert(entry);
+                if first.zone != entry.zone {
+                    clash.get_or_insert((address, first));
+                }
+            }
+
+            if let Some((address, first)) = clash {
+                warnings.push(format!(
+                    "{address} is listed both {} ({}) and {} ({}), and only the first entry is used; \
+                     a worker can be in only one zone, and the zones' address ranges must not overlap",
+                    zones::describe(first.zone.as_deref()),
+                    first.url,
+                    zones::describe(entry.zone.as_deref()),
+                    entry.url
+                ));
+            }
+        }
+        warnings
     }
 
     /// Returns the static workers, followed by one worker per discovered address. Duplicate addresses are skipped, and
@@ -141,7 +197,7 @@ impl WorkerList {
                 let rank = state.rank.unwrap_or(inferred_rank);
                 previous = Some((ip, rank));
 
-                let url = canonical_url(&format!("http://{address}"));
+                let url = address_url(address);
                 if !seen_urls.insert(url.clone()) {
                     continue;
                 }
@@ -206,13 +262,10 @@ impl WorkerList {
     /// Parses a worker that an operator adds at run time, applying the defaults in `[engines]`.
     ///
     /// # Errors
-    /// [`ConfigError`] if `text` is not `[ID=]URL`, or the address cannot be used.
-    pub fn added(&self, text: &str) -> Result<WorkerSpec, ConfigError> {
-        let mut parsed = workers::parse(
-            &[WorkerSettings::parse(text)],
-            &self.engines,
-            self.has_remote_peers,
-        )?;
+    /// [`ConfigError`] if `text` is not `[ID=]URL`, or the address or the zone cannot be used.
+    pub fn added(&self, text: &str, zone: Option<&str>) -> Result<WorkerSpec, ConfigError> {
+        let entry = WorkerSettings::parse(text);
+        let mut parsed = workers::parse(&[entry], &self.engines, self.has_remote_peers)?;
 
         if self.has_remote_peers && parsed.iter().any(|worker| worker.loopback) {
             return Err(ConfigError::new(
@@ -220,13 +273,21 @@ impl WorkerList {
                 format!("{text}: on the other hosts, this address refers to a different engine"),
             ));
         }
-        Ok(parsed.remove(0))
+
+        let mut spec = parsed.remove(0);
+        spec.zone = zones::parse("zone", zone)?;
+        Ok(spec)
     }
 }
 
 /// Normalizes a worker URL. An invalid URL is returned unchanged and rejected later.
 fn canonical_url(url: &str) -> String {
     WorkerSpec::parse(url).map_or_else(|_| url.to_owned(), |spec| spec.url)
+}
+
+/// Returns the URL of a discovered worker.
+fn address_url(address: &SocketAddr) -> String {
+    canonical_url(&format!("http://{address}"))
 }
 
 /// Returns the KV event endpoint of a data-parallel rank, at `base_port + rank`. Rank 0 needs no explicit endpoint,

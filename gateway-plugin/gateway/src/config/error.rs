@@ -11,9 +11,10 @@ pub(crate) const NO_ADDRESS: &str =
     "expected an IP address and a port, such as 127.0.0.1:8080 or [::]:8080, not a host name";
 
 /// Settings that have a command-line flag. Their errors mention both.
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 12] = [
     "listen",
     "admin_listen",
+    "zone",
     "models",
     "workers",
     "tokens.tokenizers",

@@ -22,6 +22,7 @@ mod tests;
 mod tokens;
 mod traces;
 mod workers;
+pub(crate) mod zones;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -155,6 +156,7 @@ impl Config {
 
         let mut covey = library_config(settings, &worker_list)?;
         covey.mesh = mesh;
+        covey.mesh.zone = zones::parse("zone", settings.zone.as_deref())?;
         covey.mesh.state = state(settings)?;
         covey.mesh.block_bytes = settings.block_bytes;
         covey.mesh.placement_ttl = settings.placement_ttl;
@@ -277,8 +279,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns the problems that do not stop the gateway: tokenizer warnings, and a queue that an autoscaler may
-    /// overlook.
+    /// Returns the problems that do not stop the gateway: tokenizer warnings, unlikely zone settings, and a queue that
+    /// an autoscaler may overlook.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -287,6 +289,9 @@ impl Config {
                 warnings.push(format!("the tokenizer of {model}: {warning}"));
             }
         }
+
+        let entries: Vec<_> = self.workers.entries().collect();
+        warnings.extend(zones::warning(self.covey.mesh.zone.as_ref(), &entries));
 
         // Discovered workers are often autoscaled. Any explicit setting shows that the operator has made a choice.
         let discovers_workers = self.workers.services().next().is_some();
@@ -341,6 +346,7 @@ impl Config {
         let differences = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
+            ("zone", old_mesh.zone != new_mesh.zone),
             ("mesh", !has_same_membership(old_mesh, new_mesh)),
             ("mesh.hash_key_file", old_mesh.hash_key != new_mesh.hash_key),
             (
@@ -441,6 +447,7 @@ fn library_config(
     config.adapters = models::adapters("adapters", &settings.adapters, &models)?;
     config.models = models;
     config.expected_models = worker_list.expected_models()?;
+    config.allowed_zones = worker_list.service_zones()?;
     config.worker_authorization = worker_key
         .map(|path| secrets::authorization("engines.api_key_file", path))
         .transpose()?;

@@ -26,6 +26,8 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// TCP address of the admin port: metrics, dashboard and health checks.
     pub admin_listen: SocketAddr,
+    /// The zone that this gateway is in. It prefers the workers of the same zone.
+    pub zone: Option<String>,
     /// Models assumed for workers that report none. The first is the default for requests without a model.
     pub models: Vec<String>,
     /// LoRA adapters of the first model, for workers that report no models.
@@ -101,6 +103,7 @@ impl Default for Settings {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
             admin_listen: SocketAddr::from(([127, 0, 0, 1], 9080)),
+            zone: None,
             models: Vec::new(),
             adapters: Vec::new(),
             aliases: BTreeMap::new(),
@@ -147,6 +150,8 @@ pub struct WorkerSettings {
     pub url: String,
     /// The service discovery method, if the URL refers to a service.
     pub discover: Option<Discovery>,
+    /// The zone that the worker is in. Default: none, which counts as local in every zone.
+    pub zone: Option<String>,
     /// Overrides the models that the worker reports.
     pub models: Vec<String>,
     /// Overrides the LoRA adapters of the worker's first model.

@@ -1,6 +1,7 @@
 //! Mistakes of operators: each message contains the setting, the problem and the solution.
 
 mod mesh;
+mod zones;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;

@@ -7,19 +7,33 @@ use std::collections::BTreeMap;
 
 use axum::http::HeaderValue;
 use covey::{Role, WorkerSpec};
-use covey_crdt::id::{ModelName, WorkerId};
+use covey_crdt::id::{ModelName, WorkerId, ZoneName};
 use covey_router::{Endpoint, KvEventSource};
 use url::Url;
 
 use super::error::ConfigError;
 use super::settings::{EngineSettings, WorkerSettings};
-use super::{models, secrets};
+use super::{models, secrets, zones};
 
 /// Maximum number of ranks behind one address.
 const RANKS_MAX: u16 = 64;
 
 fn error(id: &WorkerId, problem: &str) -> ConfigError {
     ConfigError::new("workers", format!("worker {id}: {problem}"))
+}
+
+fn duplicate_id(first: &WorkerSpec, second: &WorkerSpec) -> ConfigError {
+    if first.zone == second.zone {
+        return error(&second.id, "two workers have this id");
+    }
+
+    let place = |worker: &WorkerSpec| zones::describe(worker.zone.as_ref().map(ZoneName::as_str));
+    let problem = format!(
+        "two workers have this id, one {} and one {}; ids must be unique across zones, so rename one",
+        place(first),
+        place(second)
+    );
+    error(&second.id, &problem)
 }
 
 /// Expands the entries into workers, rejecting duplicate URLs, duplicate IDs and colliding event ports.
@@ -53,11 +67,11 @@ pub(super) fn parse(
             let mut worker = spec.clone();
             worker.id = spec.id.with_rank(rank);
             worker.ranks = ranks;
-            if workers
+            if let Some(first) = workers
                 .iter()
-                .any(|other| other.id.to_string() == worker.id.to_string())
+                .find(|other| other.id.to_string() == worker.id.to_string())
             {
-                return Err(error(&worker.id, "two workers have this id"));
+                return Err(duplicate_id(first, &worker));
             }
             worker.events = source(entry, engines, &worker)?;
             workers.push(worker);
@@ -90,6 +104,7 @@ fn spec(entry: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
     spec.offload_tokens = entry.offload_tokens;
     spec.slots = entry.slots;
     spec.authorization = authorization(entry)?;
+    spec.zone = zones::parse("workers.zone", entry.zone.as_deref())?;
     spec.role = entry.role;
     spec.bootstrap_port = entry.bootstrap_port.unwrap_or(spec.bootstrap_port);
     Ok(spec)

@@ -14,6 +14,8 @@ use axum::http::header::{
 pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 /// Worker that responded.
 pub(crate) const WORKER: HeaderName = HeaderName::from_static("x-covey-worker");
+/// Zone of the worker that responded, if it has one.
+pub(crate) const ZONE: HeaderName = HeaderName::from_static("x-covey-zone");
 /// Outcome of the prefix cache lookup.
 pub(crate) const OUTCOME: HeaderName = HeaderName::from_static("x-covey-outcome");
 /// Number of prompt tokens that the worker was predicted to have cached.

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use bytes::Bytes;
 use covey::{Dispatch, End, Failure, Lease, Request};
 use covey_router::Router;
+use covey_router::workers::Worker;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -115,8 +116,13 @@ pub(super) async fn pick(
     if !config.allows_transfer_fields {
         removed_headers.extend(transfer_headers(&received.headers).map(HeaderName::from_static));
     }
+    let fallbacks = if dispatch.is_bound() {
+        Vec::new()
+    } else {
+        fallbacks(router, &lease, prefill.as_ref())
+    };
     let selected = Selected {
-        endpoints: endpoint_list(router, &lease, dispatch.is_bound(), config.endpoints_max),
+        endpoints: endpoint_list(&lease, &fallbacks, config.endpoints_max),
         rank: lease.worker().spec().rank(),
         prefiller: prefill.as_ref().and_then(worker_address),
         encoder: encode.as_ref().and_then(worker_address),
@@ -282,28 +288,39 @@ async fn local_response(
     }
 }
 
-/// Returns a comma-separated list of the selected endpoint and its fallbacks, best first. A request that `is_bound` to
-/// one worker gets no fallbacks.
-fn endpoint_list(router: &Router, lease: &Lease, is_bound: bool, count_max: usize) -> String {
-    let mut specs = vec![lease.worker().spec()];
-
+/// Returns the workers that Envoy may try after the selected one, best first, with the local zone before the others.
+fn fallbacks(router: &Router, selected: &Lease, prefill: Option<&Lease>) -> Vec<Arc<Worker>> {
     // Envoy sends the same rank header to every endpoint, so data-parallel ranks can neither have nor be fallbacks.
-    if specs[0].rank().is_none() && !is_bound {
-        let mut fallbacks: Vec<_> = lease.decision().runners_up.iter().collect();
-        fallbacks.sort_by_key(|fallback| fallback.score);
-        let fallbacks = fallbacks
-            .iter()
-            .filter_map(|fallback| Some(router.worker(&fallback.worker)?.spec()));
-        specs.extend(fallbacks.filter(|fallback| fallback.rank().is_none()));
+    if selected.worker().spec().rank().is_some() {
+        return Vec::new();
     }
 
-    let list = specs
+    let mut candidates: Vec<_> = selected.decision().runners_up.iter().collect();
+    candidates.sort_by_key(|candidate| candidate.score);
+    let mut workers: Vec<_> = candidates
         .iter()
-        .filter_map(|spec| endpoint(&spec.url))
-        .take(count_max);
-    list.map(|address| address.to_string())
-        .collect::<Vec<_>>()
-        .join(",")
+        .filter_map(|candidate| router.worker(&candidate.worker))
+        .filter(|worker| worker.spec().rank().is_none())
+        .collect();
+
+    // Every endpoint also gets the same prefill worker, whose KV blocks must stay within its zone.
+    if let Some(prefill_zone) = prefill.and_then(|lease| lease.worker().zone()) {
+        workers.retain(|worker| worker.zone().is_none_or(|zone| zone == prefill_zone));
+    }
+
+    workers.sort_by_key(|worker| worker.is_remote());
+    workers
+}
+
+/// Returns a comma-separated list of the selected endpoint and its fallbacks.
+fn endpoint_list(selected: &Lease, fallbacks: &[Arc<Worker>], count_max: usize) -> String {
+    let workers = std::iter::once(selected.worker()).chain(fallbacks);
+    let addresses: Vec<_> = workers
+        .filter_map(|worker| endpoint(&worker.spec().url))
+        .take(count_max)
+        .map(|address| address.to_string())
+        .collect();
+    addresses.join(",")
 }
 
 fn has_media(body: &[u8]) -> bool {

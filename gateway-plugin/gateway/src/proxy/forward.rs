@@ -664,6 +664,9 @@ fn add_decision_headers(response: &mut Response, decision: &Decision) {
         covey_router::micros(decision.lookup_time).into(),
     );
     headers.insert(headers::REASON, headers::value(decision.reason.name()));
+    if let Some(zone) = &decision.zone {
+        headers.insert(headers::ZONE, headers::value(zone.as_str()));
+    }
 }
 
 #[cfg(test)]

@@ -111,6 +111,10 @@ impl Reloader {
         let _lock = self.source.lock();
         let config = self.config.load_full();
         let found = self.services.found.lock().clone();
+        for warning in config.workers.zone_clashes(&found) {
+            warn!("{warning}");
+        }
+
         let workers = config.workers.replacing(&config.covey, &found)?;
         if workers == config.covey.workers {
             return Ok(());

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use covey::End;
 use covey::Role;
 use covey_router::Outcome;
+use covey_status::ZONES_MAX;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -27,7 +28,7 @@ use crate::http::fault::Fault;
 
 /// The `model` label for requests whose model does not exist or was never parsed.
 pub(super) const UNKNOWN: &str = "(unknown)";
-/// The `model` label shared by all models beyond [`MODELS_MAX`].
+/// The `model` label shared by all models beyond [`MODELS_MAX`], and the `zone` label for zones beyond [`ZONES_MAX`].
 const OTHER: &str = "(other)";
 const MODELS_MAX: usize = 1_024;
 /// How long a removed model keeps its series after its last request.
@@ -74,6 +75,9 @@ metric_set! {
         /// Retries on another worker
         #[name = "covey_gateway_retries"]
         retries: Counter,
+        /// Requests that a worker in another zone served, by that zone
+        #[name = "covey_gateway_spillover_requests"]
+        spillovers: CounterBy<String> = CounterBy::new("zone", []),
         /// Clients that disconnected before the end of the response
         #[name = "covey_gateway_client_aborts"]
         client_aborts: Counter,
@@ -171,6 +175,15 @@ impl Counters {
         self.in_flight.get().unsigned_abs()
     }
 
+    /// Adds to the requests that spilled over to a zone. Adding 0 creates the zone's series.
+    pub(super) fn count_spillovers(&self, zone: &str, requests: u64) {
+        let mut label = zone.to_owned();
+        if !self.spillovers.has_room_for(&label, ZONES_MAX) {
+            label = OTHER.to_owned();
+        }
+        self.spillovers.inc_by(label, requests);
+    }
+
     /// Adds a finished request to the gateway, model and tenant metrics.
     pub(super) fn count(
         &self,
@@ -182,6 +195,13 @@ impl Counters {
         for attempt in &details.attempts {
             self.count_decision(attempt);
             self.count_result(attempt, summary);
+        }
+
+        if let Some(Attempt { decision, .. }) = summary.generating
+            && decision.is_remote
+            && let Some(zone) = &decision.zone
+        {
+            self.count_spillovers(zone.as_str(), 1);
         }
 
         if let Some(fault) = details.rejection {
@@ -356,6 +376,16 @@ impl CountersByModel {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zones_that_come_and_go_cause_a_bounded_number_of_series() {
+        let counters = Counters::default();
+        for nth in (0..ZONES_MAX + 5).chain([0]) {
+            counters.count_spillovers(&format!("zone-{nth}"), 1);
+        }
+        assert_eq!(counters.spillovers.get("zone-0".to_owned()), 2);
+        assert_eq!(counters.spillovers.get(OTHER.to_owned()), 5);
+    }
 
     #[test]
     fn adapters_that_come_and_go_cause_a_bounded_number_of_series() {

@@ -100,6 +100,12 @@ impl<V: Ord> CounterBy<V> {
         *count = count.saturating_add(amount);
     }
 
+    /// Returns whether `value` already has a series, or there are fewer than `series_max`.
+    pub(super) fn has_room_for(&self, value: &V, series_max: usize) -> bool {
+        let counts = self.counts.lock();
+        counts.len() < series_max || counts.contains_key(value)
+    }
+
     /// Returns the count for one label value.
     pub fn get(&self, value: V) -> u64 {
         self.counts.lock().get(&value).copied().unwrap_or_default()

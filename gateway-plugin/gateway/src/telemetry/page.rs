@@ -1,7 +1,7 @@
 //! [`Page`], a thin wrapper around the Prometheus encoder for writing metrics whose values are read at scrape time.
 //!
 //! Metric names have the form `covey_<subsystem>_<noun>_<unit>`, and the encoder appends `_total` to counters. To bound
-//! the cardinality, label values must be enum variants or the names of peers, workers, tenants and known models.
+//! the cardinality, label values must be enum variants or the names of peers, workers, zones, tenants and known models.
 //! The encoder escapes label values, so callers must pass them unescaped.
 
 use std::collections::BTreeSet;

@@ -330,6 +330,7 @@ impl RequestRecord {
             route = self.route,
             model = summary.details.model.as_deref(),
             worker = decision.map(|decision| display(&decision.chosen.worker)),
+            zone = decision.and_then(|decision| decision.zone.as_ref()).map(display),
             prefill_worker = summary.prefill.map(|prefill| display(&prefill.decision.chosen.worker)),
             attempts = decision.map(|decision| decision.attempt),
             status = summary.status,

@@ -29,7 +29,7 @@ impl Spans {
         let request = debug_span!(
             target: DECISION_TARGET, parent: None, "request", otel.kind = "server", otel.status_code = Empty,
             http.route = route, http.response.status_code = Empty, traceparent = Empty,
-            covey.worker = Empty, covey.outcome = Empty, covey.reason = Empty,
+            covey.worker = Empty, covey.zone = Empty, covey.outcome = Empty, covey.reason = Empty,
             covey.prompt_tokens = Empty, covey.predicted_tokens = Empty, covey.reported_tokens = Empty,
             covey.fault = Empty, covey.end = Empty,
         );
@@ -56,7 +56,7 @@ impl Spans {
             target: DECISION_TARGET, parent: &self.request, "route", covey.worker = Empty, covey.outcome = Empty,
             covey.reason = Empty, covey.prompt_tokens = Empty, covey.predicted_tokens = Empty,
             covey.score.queued = Empty, covey.score.uncached = Empty, covey.score.evicted = Empty,
-            covey.score.delay = Empty, covey.score.busy = Empty,
+            covey.score.delay = Empty, covey.score.busy = Empty, covey.score.distance = Empty, covey.zone = Empty,
         )
     }
 
@@ -138,6 +138,11 @@ pub(crate) fn record_decision(span: &Span, decision: &Decision) {
     span.record("covey.score.evicted", signed(terms.evicted));
     span.record("covey.score.delay", signed(terms.delay));
     span.record("covey.score.busy", signed(terms.busy));
+
+    if let Some(zone) = &decision.zone {
+        span.record("covey.zone", zone.as_str());
+        span.record("covey.score.distance", signed(terms.distance));
+    }
 }
 
 /// Records the size of the request body, and ends the span for receiving it.

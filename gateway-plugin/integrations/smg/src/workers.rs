@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey::{ModelName, WorkerId, WorkerSpec};
+use covey::{ModelName, WorkerId, WorkerSpec, ZoneName};
 use covey_gateway::embedded::Embedded;
 use parking_lot::Mutex;
-use smg::worker::{RuntimeType, Worker, WorkerRegistry, WorkerType, UNKNOWN_MODEL_ID};
+use smg::worker::{RuntimeType, UNKNOWN_MODEL_ID, Worker, WorkerRegistry, WorkerType};
 use tracing::warn;
 
 /// The registry has no events for circuit breakers and model lists, so it is also polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The worker label with which operators state a worker's zone.
+const ZONE_LABEL: &str = "zone";
 
 pub(crate) struct Workers {
     pub(crate) covey: Embedded,
@@ -84,6 +86,8 @@ fn spec_of(id: &WorkerId, worker: &dyn Worker) -> WorkerSpec {
     let mut spec = WorkerSpec::new(id.clone());
     spec.ranks = worker.dp_size().unwrap_or(1).try_into().unwrap_or(u16::MAX);
     spec.context_tokens = worker.context_length(worker.model_id()).map(u64::from);
+    let zone = worker.metadata().spec.labels.get(ZONE_LABEL);
+    spec.zone = zone.and_then(|name| ZoneName::new(name).ok());
     spec.models = worker
         .models()
         .iter()

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use covey_crdt::hash::HashKey;
-use covey_crdt::id::{GatewayName, ModelName, WorkerId};
+use covey_crdt::id::{GatewayName, ModelName, WorkerId, ZoneName};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh::settings::{NetConfig, StateConfig};
 use covey_prompt::Tokenizer;
@@ -43,6 +43,9 @@ pub struct Config {
     pub adapters: Vec<ModelName>,
     /// Additional models that are known even without a worker, such as those of a service that is scaled to zero.
     pub expected_models: Vec<ModelName>,
+    /// Additional zones in which workers may be added at run time, such as that of a service that is scaled to zero.
+    /// The gateway's own zone and the zones of `workers` are always allowed.
+    pub allowed_zones: Vec<ZoneName>,
     /// The mesh settings. By default, the gateway runs standalone.
     pub mesh: MeshSettings,
     /// The tokenizer settings. By default, prompts are compared by their text.
@@ -69,7 +72,8 @@ pub struct Config {
     /// Whether admission control is enabled, per model or for [`ANY_MODEL`](crate::ANY_MODEL). It queues new conversations while active
     /// ones fill the KV caches. Defaults to enabled.
     pub admission_control: BTreeMap<ModelName, bool>,
-    /// The default SLO for base models. Only the `covey` binary reports on SLOs.
+    /// The default SLO for base models. A zone that is about to miss it spills over. Only the `covey` binary reports on
+    /// SLOs.
     #[doc(hidden)]
     pub slo: Slo,
     /// Per-model overrides of `slo`.
@@ -119,6 +123,7 @@ impl Config {
             models: Vec::new(),
             adapters: Vec::new(),
             expected_models: Vec::new(),
+            allowed_zones: Vec::new(),
             mesh: MeshSettings::default(),
             tokens: TokenSettings::default(),
             discovers_events: true,
@@ -260,6 +265,9 @@ pub struct MeshSettings {
     pub name: GatewayName,
     /// The mesh's name. Gateways with a different name here are rejected.
     pub cluster: String,
+    /// The gateway's zone. It prefers the workers whose [`WorkerSpec::zone`] is the same or unset. Without a zone, it
+    /// treats all workers alike.
+    pub zone: Option<ZoneName>,
     /// The secret key for block hashes. It must be the same on all gateways.
     pub hash_key: HashKey,
     /// The text block size in bytes, at most [`BLOCK_UNITS_MAX`]. It must be the same on all gateways.
@@ -297,6 +305,7 @@ impl Default for MeshSettings {
         Self {
             name: GatewayName::new("alone").expect("the default gateway name should be valid"),
             cluster: "covey".to_owned(),
+            zone: None,
             hash_key: HashKey::ZERO,
             block_bytes: 256,
             placement_ttl: Duration::from_secs(3_600),

@@ -1,6 +1,6 @@
 //! [`WorkerSpec`] holds one worker's settings. Only the URL is required, because the rest can be discovered.
 
-use covey_crdt::id::{ModelName, WorkerId};
+use covey_crdt::id::{ModelName, WorkerId, ZoneName};
 use http::{HeaderValue, Uri};
 use serde::Deserialize;
 use url::{Host, Url};
@@ -24,6 +24,8 @@ pub struct WorkerSpec {
     pub loopback: bool,
     /// Number of data-parallel ranks at the URL. This worker is one of them.
     pub ranks: u16,
+    /// The worker's zone. Without one, the worker is local to every gateway that lists it.
+    pub zone: Option<ZoneName>,
     /// The worker's role in prefill/decode (P/D) disaggregation.
     pub role: Role,
     /// The port on which an SGLang prefill worker offers KV blocks.
@@ -60,6 +62,7 @@ impl WorkerSpec {
             named: true,
             loopback: false,
             ranks: 1,
+            zone: None,
             role: Role::Both,
             bootstrap_port: BOOTSTRAP_PORT,
             is_drained: false,

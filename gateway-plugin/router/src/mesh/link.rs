@@ -215,6 +215,12 @@ impl MeshLink {
                 worker: worker.id().clone(),
                 is_listed: true,
             });
+            if worker.is_remote() {
+                self.submit(Local::Remote {
+                    worker: worker.id().clone(),
+                    is_remote: true,
+                });
+            }
         }
     }
 

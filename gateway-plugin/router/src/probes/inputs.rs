@@ -1,6 +1,6 @@
 //! [`Probes`] is the entry point for everything that a router learns about its workers outside of requests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -356,6 +356,30 @@ impl Probes {
         averages.sample(own_sum, reported_sum, external_sum);
     }
 
+    /// Gives each worker the shortest round-trip time to a gateway in its zone. If none of them is reachable, the worker
+    /// keeps its earlier value.
+    fn record_round_trips(&self, status: &Status) {
+        let mut shortest_us: BTreeMap<&str, u64> = BTreeMap::new();
+        for peer in status.peers.iter().filter(|peer| peer.is_reachable()) {
+            let rtt_us = peer.quality.map(|quality| quality.rtt_us).or(peer.rtt_us);
+            if let Some((zone, rtt_us)) = peer.zone.as_deref().zip(rtt_us) {
+                let shortest = shortest_us.entry(zone).or_insert(rtt_us);
+                *shortest = rtt_us.min(*shortest);
+            }
+        }
+        if shortest_us.is_empty() {
+            return;
+        }
+
+        for worker in self.fleet.snapshot().workers() {
+            if let Some(zone) = worker.zone()
+                && let Some(rtt_us) = shortest_us.get(zone.as_str())
+            {
+                worker.set_round_trip(Duration::from_micros(*rtt_us));
+            }
+        }
+    }
+
     /// Records which gateways are reachable. Call this whenever the mesh status may have changed.
     pub fn record_peers(&self, status: &Status) {
         let view = self.link.view();
@@ -369,6 +393,7 @@ impl Probes {
             .filter(|peer| peer.is_reachable() && !peer.left)
             .count();
         view.set_gateways(u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1));
+        self.record_round_trips(status);
 
         // From now on, only the workers' metrics reveal the load of the unreachable gateways.
         if share > 0.0 && previous_share == 0.0 {

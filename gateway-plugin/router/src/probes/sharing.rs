@@ -45,6 +45,18 @@ pub fn poll_due(
     probing.due(probe)
 }
 
+/// Returns the rendezvous hash of a gateway and a worker. The gateways in the worker's zone outrank all others.
+fn owner_priority(seed: u64, worker: &Worker) -> u64 {
+    // The ranks of an engine have the same URL, and therefore the same owners.
+    let hash = mix(mix(seed) ^ xxh3_64(worker.peek_spec().url.as_bytes()));
+    if worker.zone_id().is_unset() {
+        return hash;
+    }
+
+    let local_bit = u64::from(!worker.is_remote()) << 63;
+    local_bit | hash >> 1
+}
+
 struct Sharing<'a> {
     probes: &'a Probes,
     worker: &'a Worker,
@@ -65,9 +77,7 @@ impl Sharing<'_> {
         let health = worker.health();
         let config = probes.config.load();
 
-        // The ranks of an engine have the same URL, and therefore the same owners.
-        self.probing.own.priority =
-            mix(mix(probes.seed) ^ xxh3_64(worker.peek_spec().url.as_bytes()));
+        self.probing.own.priority = owner_priority(probes.seed, worker);
 
         let mut owners = probes
             .owners

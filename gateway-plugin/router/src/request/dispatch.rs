@@ -484,7 +484,13 @@ impl Dispatch {
         let is_required = self.requires_prefill(decode);
         let started = match decode.prefill.take() {
             Some(lease) => Ok(lease),
-            None => self.start_now(&self.prefill_attempt(), Limits::Enforced),
+            None => {
+                let attempt = Attempt {
+                    zone: decode.worker().zone_id(),
+                    ..self.prefill_attempt()
+                };
+                self.start_now(&attempt, Limits::Enforced)
+            }
         };
         let lease = match started {
             Ok(lease) if is_required || !lease.worker().health().is_down() => lease,

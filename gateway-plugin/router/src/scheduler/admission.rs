@@ -4,7 +4,7 @@
 //! If the worker with a request's prefix is full while another one is free, the request may wait for a short time. This
 //! is [delay scheduling](https://doi.org/10.1145/1755913.1755940). It waits at most as long as the cache miss would cost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use covey_crdt::mutant;
@@ -13,10 +13,12 @@ use covey_prompt::{Request, Work};
 use super::cheap_budget::CheapBudget;
 use super::context::Context;
 use super::grant::Grant;
+use super::hold::Hold;
 use super::horizon::{ReuseHorizon, ReuseSample};
 use super::kv_budget::KvBudget;
-use super::queue::{Queue, Target};
+use super::queue::Queue;
 use super::rules::{Passage, Position, Rules};
+use super::spillover::Spillover;
 use super::submission::Submission;
 use crate::clock::Instant;
 use crate::config::{Policy, Role, Transfer};
@@ -24,9 +26,9 @@ use crate::load::SlotClass;
 use crate::random::mix;
 use crate::rejection::Rejection;
 use crate::scoring::{
-    Attempt, Comparison, Moment, Ranking, Reason, Scored, Selection, Wait, Workers as _,
+    Attempt, Comparison, Moment, Ranking, Reason, Scored, Selection, Wait, Workers as _, rotated,
 };
-use crate::workers::{Ineligible, Model, Scope, Tolerance, WorkerNo};
+use crate::workers::{Ineligible, Model, Scope, Tolerance, WorkerNo, ZoneId};
 
 /// The longest wait for a preferred worker while another one is free.
 const AFFINITY_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -60,27 +62,6 @@ pub(super) enum NotStarted {
     Rejected(Rejection),
 }
 
-/// What a request has to wait for.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Hold {
-    pub(super) wait: Wait,
-    /// The limit that was reached, for display only. A request can need headroom while only the slots are scarce.
-    pub(super) limit: Wait,
-    /// The headroom that the request needs, in tokens.
-    pub(super) tokens: u32,
-    pub(super) target: Target,
-    /// How long to wait for [`Target::worker`], if that worker is only preferred.
-    pub(super) affinity_wait: Option<Duration>,
-    /// A draining worker on which the request's conversation may continue.
-    pub(super) in_grace: Option<WorkerNo>,
-    /// Whether the request's conversation would lose its cache during a long wait.
-    pub(super) is_warm: bool,
-    /// Whether the mesh has recently served an earlier turn of the conversation, even if that has been evicted since.
-    pub(super) is_started: bool,
-    /// Whether the conversation has to give its headroom to another tenant.
-    pub(super) is_preempted: bool,
-}
-
 /// One request's try to start.
 pub(super) struct Admission<'a> {
     pub(super) context: &'a Context<'a>,
@@ -111,6 +92,8 @@ struct Choice {
     fallback: Hold,
     reuse: Option<ReuseSample>,
     passage: Passage,
+    /// Whether the worker has earlier turns of the request's conversation cached.
+    has_conversation: bool,
 }
 
 impl Admission<'_> {
@@ -123,7 +106,7 @@ impl Admission<'_> {
         let runs_model = matches!(self.request.work, Work::Generation | Work::Computation);
         let is_exempt =
             !runs_model || (attempt.number > 1 && mutant::is_active("retry-skips-admission"));
-        let mut checks = Checks {
+        let checks = Checks {
             limits: if is_exempt {
                 Limits::Ignored
             } else {
@@ -133,48 +116,27 @@ impl Admission<'_> {
             uses_kv_budget: self.request.work == Work::Generation
                 && attempt.only.is_none()
                 && !submission.is_cross_check(),
-            waits_for_health: false,
+            waits_for_health: self.context.now < submission.worker_deadline,
         };
         if submission.is_cross_check() {
             self.affinity_waited = Duration::MAX;
         }
 
-        let mut prefill = None;
         if self.context.pool.cache_role == Role::Prefill
             && attempt.only.is_none()
             && let Some(tried) = &submission.tried_prefill
+            && let Some((prefill, decode)) = self.choose_pair(attempt, tried, checks)?
         {
-            match self.choose(
-                &Attempt {
-                    role: Role::Prefill,
-                    tried,
-                    ..*attempt
-                },
-                checks,
-            ) {
-                Ok(choice) => prefill = Some(choice),
-                Err(NotStarted::Held(hold)) if self.has_worker_for(attempt) => {
-                    return Err(NotStarted::Held(hold));
-                }
-                // Without a decode worker, waiting for a prefill is pointless. Without a prefill worker, the decode worker
-                // may be able to compute the prompt itself.
-                Err(_) => {}
-            }
+            return self.start(decode, Some(prefill));
         }
 
-        checks.uses_kv_budget &= prefill.is_none();
-        checks.waits_for_health = self.context.now < submission.worker_deadline;
-        let mut choice = match (self.choose(attempt, checks), &prefill) {
-            (Err(NotStarted::Held(hold)), Some(prefill)) if hold.wait == Wait::Slot => {
-                return Err(NotStarted::Held(prefill.fallback));
-            }
-            (result, _) => result?,
-        };
+        let choice = self.choose(attempt, checks)?;
+        let prefill = self.choose_required_prefill(submission, attempt, &choice, checks.limits)?;
+        self.start(choice, prefill)
+    }
 
-        if prefill.is_none() {
-            prefill = self.choose_required_prefill(submission, attempt, &choice, checks.limits)?;
-        }
-
+    /// Reserves the chosen workers, and starts the attempt.
+    fn start(&mut self, mut choice: Choice, prefill: Option<Choice>) -> Result<Grant, NotStarted> {
         // If the second reservation fails, dropping the first one releases it.
         self.reserve(&mut choice)?;
         if let Some(mut prefill) = prefill {
@@ -182,6 +144,92 @@ impl Admission<'_> {
             choice.grant.prefill = Some(Box::new(self.commit(prefill)));
         }
         Ok(self.commit(choice))
+    }
+
+    /// Chooses a prefill worker that is not among the `tried` ones, and then a decode worker in its zone. Returns `None` if
+    /// there is no prefill worker to wait for, because a decode worker may be able to compute the prompt itself.
+    fn choose_pair(
+        &mut self,
+        attempt: &Attempt<'_>,
+        tried: &[WorkerNo],
+        checks: Checks,
+    ) -> Result<Option<(Choice, Choice)>, NotStarted> {
+        let prefill_checks = Checks {
+            waits_for_health: false,
+            ..checks
+        };
+        let decode_checks = Checks {
+            uses_kv_budget: false,
+            ..checks
+        };
+
+        let mut excluded = self.prefill_workers_without_decode(attempt);
+        excluded.extend(tried);
+        let prefill_in = |zone| Attempt {
+            role: Role::Prefill,
+            zone,
+            tried: &excluded,
+            ..*attempt
+        };
+
+        let prefill = match self.choose(&prefill_in(ZoneId::default()), prefill_checks) {
+            Ok(prefill) => prefill,
+            // Without a decode worker, waiting for a prefill is pointless.
+            Err(NotStarted::Held(hold)) if self.has_worker_for(attempt) => {
+                return Err(NotStarted::Held(hold));
+            }
+            Err(_) => return Ok(None),
+        };
+        let zone = prefill.grant.worker.zone_id();
+        let decode = self.choose(&Attempt { zone, ..*attempt }, decode_checks);
+
+        // If the decode workers are the bottleneck, they decide on the zone.
+        let is_settled =
+            decode.is_ok() && (prefill.has_conversation || prefill.grant.worker.is_remote());
+        if !zone.is_unset()
+            && !is_settled
+            && let Ok(other_decode) = self.choose(attempt, decode_checks)
+            && let other_zone = other_decode.grant.worker.zone_id()
+            && !other_zone.matches(zone)
+            && let Ok(other_prefill) = self.choose(&prefill_in(other_zone), prefill_checks)
+        {
+            return Ok(Some((other_prefill, other_decode)));
+        }
+
+        match decode {
+            Ok(decode) => Ok(Some((prefill, decode))),
+            Err(NotStarted::Held(hold)) if hold.wait == Wait::Slot => {
+                Err(NotStarted::Held(prefill.fallback))
+            }
+            // This zone has no decode worker, but another one may have one that can prefill.
+            Err(NotStarted::Rejected(_)) if !zone.is_unset() => Ok(None),
+            Err(not_started) => Err(not_started),
+        }
+    }
+
+    /// Returns the prefill workers that have no healthy decode worker in their zone, while another zone has one.
+    fn prefill_workers_without_decode(&self, attempt: &Attempt<'_>) -> Vec<WorkerNo> {
+        if !self.context.pool.has_zones {
+            return Vec::new();
+        }
+
+        let decoders = self.context.candidates(self.model, self.request, attempt);
+        let zones: BTreeSet<ZoneId> = self
+            .context
+            .workers()
+            .filter(|worker| decoders.is_eligible(worker.no()))
+            .map(|worker| worker.zone_id())
+            .collect();
+        if zones.is_empty() {
+            return Vec::new();
+        }
+
+        self.context
+            .workers()
+            .filter(|worker| worker.role() == Role::Prefill)
+            .filter(|worker| !zones.iter().any(|zone| zone.matches(worker.zone_id())))
+            .map(|worker| worker.no())
+            .collect()
     }
 
     /// Chooses a prefill worker if the `chosen` worker cannot compute the prompt itself. In a pool with mixed roles, or
@@ -204,6 +252,7 @@ impl Admission<'_> {
 
         let prefill_attempt = Attempt {
             role: Role::Prefill,
+            zone: chosen.grant.worker.zone_id(),
             tried,
             only: None,
             ..*attempt
@@ -245,9 +294,8 @@ impl Admission<'_> {
             waits_for_health: false,
         };
 
-        let mut choice = self.choose(attempt, checks)?;
-        self.reserve(&mut choice)?;
-        Ok(self.commit(choice))
+        let choice = self.choose(attempt, checks)?;
+        self.start(choice, None)
     }
 
     fn reserve(&self, choice: &mut Choice) -> Result<(), NotStarted> {
@@ -367,7 +415,19 @@ impl Admission<'_> {
                 &ranking.chosen,
             )));
         }
-        if is_limited && let Err(hold) = self.pick(&rules, &mut ranking) {
+
+        let mut verdict = Ok(());
+        if is_limited {
+            verdict = self.pick(&rules, &mut ranking);
+        }
+        if selection.workers.prefers_local
+            && let Some(remote) = self.spill_over(&rules, &ranking.chosen, verdict, checks.limits)
+        {
+            ranking.switch_to(remote, Reason::Spillover);
+            verdict = Ok(());
+        }
+
+        if let Err(hold) = verdict {
             // Waiting for a dead worker would only delay the error.
             if is_in_panic {
                 return Err(NotStarted::Rejected(selection.workers.rejection()));
@@ -404,6 +464,7 @@ impl Admission<'_> {
             grant,
             class: is_limited.then(|| rules.slot_class(footprint)),
             fallback: hold_for(Wait::Slot, &rules, chosen),
+            has_conversation: selection.has_conversation(chosen),
             reuse,
         })
     }
@@ -479,6 +540,38 @@ impl Admission<'_> {
         Err(hold)
     }
 
+    /// Returns a remote worker to use instead of the `best` one, if the request should leave its zone. `verdict` says
+    /// whether it could start on `best`.
+    fn spill_over(
+        &self,
+        rules: &Rules<'_>,
+        best: &Scored,
+        verdict: Result<(), Hold>,
+        limits: Limits,
+    ) -> Option<Scored> {
+        let selection = rules.selection;
+        let spillover = Spillover::new(self.context, &self.state.horizon);
+        let passes = |remote: &Scored| limits == Limits::Ignored || rules.check(remote).is_ok();
+
+        let is_attached = selection.has_conversation(best) || self.is_sticky(selection);
+        match verdict {
+            Err(hold) if hold.affinity_wait.is_none() => {
+                let remote = spillover.find_remote(selection, passes)?;
+                let should_wait =
+                    is_attached && !self.affinity_wait(rules, best, &remote).is_zero();
+                (!should_wait).then_some(remote)
+            }
+            Ok(()) | Err(_) if is_attached => None,
+            Ok(()) | Err(_) => spillover.find_better(selection, best, passes),
+        }
+    }
+
+    /// Returns whether the policy pins the request's session to one worker.
+    fn is_sticky(&self, selection: &Selection<'_>) -> bool {
+        self.context.environment.scorer.policy == Policy::Sticky
+            && selection.query.session.is_some()
+    }
+
     /// Returns how much longer the request should wait for the `full` worker instead of starting on the `free` one.
     fn affinity_wait(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> Duration {
         // The queue does not wait for workers that are down, so passing up the free one would fail the request (I11).
@@ -490,9 +583,7 @@ impl Admission<'_> {
         let query = &rules.selection.query;
         let saved_tokens = full.cached.tokens.saturating_sub(free.cached.tokens);
 
-        let worthwhile = if self.context.environment.scorer.policy == Policy::Sticky
-            && query.session.is_some()
-        {
+        let worthwhile = if self.is_sticky(rules.selection) {
             Duration::MAX
         } else if saved_tokens as f64 > pool.tuning.useful_share * query.sources.tokens() as f64 {
             // Scores are in prefill tokens.
@@ -533,25 +624,6 @@ impl Admission<'_> {
     }
 }
 
-impl Hold {
-    fn new(wait: Wait, model: &Model) -> Self {
-        Self {
-            wait,
-            limit: wait,
-            tokens: 0,
-            target: Target {
-                scope: model.scope,
-                ..Target::default()
-            },
-            affinity_wait: None,
-            in_grace: None,
-            is_warm: false,
-            is_started: false,
-            is_preempted: false,
-        }
-    }
-}
-
 /// Describes the wait of a request whose `best` worker lacks something.
 fn hold_for(lacking: Wait, rules: &Rules<'_>, best: &Scored) -> Hold {
     let Context { pool, index, .. } = rules.context;
@@ -562,6 +634,10 @@ fn hold_for(lacking: Wait, rules: &Rules<'_>, best: &Scored) -> Hold {
     hold.in_grace = workers.needs.in_grace;
     hold.is_started = workers.model.has_admission && rules.selection.is_started();
     hold.target.context_tokens = pool.context_class(workers.needs.context_tokens);
+    hold.holder = rules
+        .selection
+        .has_conversation(best)
+        .then_some(best.worker);
     if workers.needs.only.is_some() {
         hold.target.worker = Some(worker.id_hash());
     }
@@ -610,30 +686,24 @@ fn divert(rules: &Rules<'_>, ranking: &mut Ranking) -> bool {
     let workers = selection.workers;
     let searched = match (rules.position, &selection.query.offered) {
         (Position::Offered { .. }, Some(offered)) => std::slice::from_ref(offered),
-        _ => workers.all(),
+        _ => workers.preferred(),
     };
-    let (before, after) = searched.split_at(workers.needs.random as usize % searched.len());
 
     let class = rules.slot_class(rules.footprint(&ranking.chosen));
-    let found = after
-        .iter()
-        .chain(before)
+    let found = rotated(searched, workers.needs.random)
         .take(SEARCHED_MAX)
         .filter(|worker| {
-            workers.is_eligible(**worker)
-                && rules.context.free_slots(workers.worker(**worker), class) > 0
+            workers.is_eligible(*worker)
+                && rules.context.free_slots(workers.worker(*worker), class) > 0
         })
         .take(SCORED_MAX)
-        .map(|worker| selection.score(*worker))
+        .map(|worker| selection.score(worker))
         .find(|candidate| rules.check(candidate).is_ok());
     let Some(found) = found else {
         return false;
     };
 
-    ranking
-        .runners_up
-        .push(std::mem::replace(&mut ranking.chosen, found));
-    ranking.reason = Reason::LessLoaded;
+    ranking.switch_to(found, Reason::LessLoaded);
     true
 }
 

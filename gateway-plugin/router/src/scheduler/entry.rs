@@ -3,8 +3,8 @@
 use std::task::Waker;
 use std::time::Duration;
 
-use super::admission::Hold;
 use super::context::Context;
+use super::hold::Hold;
 use super::submission::Submission;
 use crate::clock::Instant;
 use crate::scoring::{Attempt, Candidates, Moment};

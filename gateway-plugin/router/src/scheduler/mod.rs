@@ -18,6 +18,7 @@
 //! | How many requests may a worker run? | [`crate::load`], fed by [`metrics`] |
 //! | How many tokens may a KV cache take? | [`kv_budget`], [`horizon`], [`cheap_budget`] |
 //! | How are light tenants protected? | [`reserve`] |
+//! | When does a request leave its zone? | [`spillover`] |
 //!
 //! Upholds I18: every attempt holds a reservation, and a request that cannot start keeps its place.
 //! Upholds I20: while a request has a live worker, only the configured timeout or queue size can reject it.
@@ -28,6 +29,7 @@ mod context;
 mod entry;
 mod environment;
 mod grant;
+mod hold;
 mod horizon;
 mod kv_budget;
 pub(crate) mod metrics;
@@ -36,6 +38,7 @@ mod queue;
 mod reserve;
 mod rules;
 mod shared;
+mod spillover;
 mod submission;
 #[cfg(test)]
 mod tests;
@@ -51,12 +54,13 @@ use covey_prompt::{Request, Tenant};
 use tracing::debug;
 
 pub(crate) use self::admission::Limits;
-use self::admission::{Admission, AdmissionState, Hold, NotStarted};
+use self::admission::{Admission, AdmissionState, NotStarted};
 use self::context::Context;
 use self::entry::Entry;
 pub(crate) use self::entry::OUTAGE_GRACE;
 pub(crate) use self::environment::Environment;
 pub(crate) use self::grant::{Grant, Reservation};
+use self::hold::Hold;
 pub(crate) use self::horizon::ReuseSample;
 use self::kv_budget::{KvBudget, refill_time_us};
 use self::offers::{Offers, STARVATION};
@@ -67,6 +71,7 @@ pub(crate) use self::reserve::Reserve;
 use self::rules::Position;
 pub use self::shared::QueueLengths;
 pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
+use self::spillover::Spillover;
 use self::submission::fingerprint;
 pub(crate) use self::submission::{Place, Submission};
 use crate::clock::Instant;
@@ -76,7 +81,7 @@ use crate::load::{Reading, SlotClass};
 use crate::registers::Topic;
 use crate::rejection::Rejection;
 use crate::scoring::{Attempt, Wait};
-use crate::workers::{Pool, Worker, WorkerNo};
+use crate::workers::{Pool, Worker, WorkerNo, ZoneId};
 
 /// The most entries that one tick reviews, and the most workers that it examines for them.
 const REVIEWS_MAX: usize = 1_024;
@@ -138,12 +143,12 @@ pub(crate) struct Scheduler {
 
 // The events.
 impl Scheduler {
-    fn new(pool: Arc<Pool>, seed: u64) -> Self {
+    fn new(pool: Arc<Pool>, seed: u64, zone: ZoneId) -> Self {
         Self {
             pool,
             admission: AdmissionState::default(),
             is_multi_tenant: false,
-            queue: Queue::new(seed),
+            queue: Queue::new(seed).in_zone(zone),
             entries: Table::default(),
             timers: BTreeSet::new(),
             decided: Table::default(),
@@ -455,6 +460,13 @@ impl Scheduler {
     pub(crate) fn kv_budget_utilization(&self, context: &Context<'_>) -> Option<f64> {
         let budget = KvBudget::new(context, &self.admission.horizon);
         budget.filter(KvBudget::is_mesh_wide)?.utilization()
+    }
+
+    /// Like [`Self::kv_budget_utilization`], but for a single worker.
+    pub(crate) fn cache_utilization(&self, context: &Context<'_>, worker: &Worker) -> Option<f64> {
+        let budget = KvBudget::new(context, &self.admission.horizon);
+        let cache = budget.filter(KvBudget::is_mesh_wide)?.cache(worker)?;
+        Some(cache.working_set / cache.size.max(1.0))
     }
 
     /// Panics if the state is inconsistent. This visits every entry and reservation, so only tests call it.
@@ -884,6 +896,7 @@ impl Scheduler {
             context,
             queue: &self.queue,
             entries: &self.entries,
+            spillover: Spillover::new(context, &self.admission.horizon),
             state: &mut self.admission,
             cache_role,
             results: Vec::new(),
@@ -935,11 +948,14 @@ impl Scheduler {
             return WorkerSet::default();
         }
 
+        let spillover = Spillover::new(context, &self.admission.horizon);
+        let filters: Vec<_> = tickets
+            .iter()
+            .map(|ticket| spillover.queued_filter(&self.queue, *ticket, &self.entries[&ticket.id]))
+            .collect();
+
         WorkerSet::new(context.workers().map(|worker| {
-            let is_usable = tickets.iter().any(|ticket| {
-                let is_eligible = self.entries[&ticket.id].worker_filter(context);
-                is_eligible(worker) && worker.takes_queued_requests(ticket.key, context.now)
-            });
+            let is_usable = filters.iter().any(|can_use| can_use(worker));
             (worker.id_hash(), is_usable)
         }))
     }

@@ -10,6 +10,7 @@ use super::entry::Entry;
 use super::grant::Grant;
 use super::queue::{Group, Queue, Requests, Ticket, TicketId};
 use super::rules::Position;
+use super::spillover::Spillover;
 use crate::clock::micros;
 use crate::config::Role;
 use crate::workers::WorkerNo;
@@ -29,6 +30,7 @@ pub(super) struct Offers<'a> {
     pub(super) context: &'a Context<'a>,
     pub(super) queue: &'a Queue,
     pub(super) entries: &'a Table<TicketId, Box<Entry>>,
+    pub(super) spillover: Spillover<'a>,
     pub(super) state: &'a mut AdmissionState,
     /// The role of the workers that provide headroom in this round.
     pub(super) cache_role: Role,
@@ -77,13 +79,12 @@ impl Requests for Offers<'_> {
     }
 
     fn request_filter(&self, ticket: &Ticket) -> impl Fn(WorkerNo) -> bool {
-        let is_eligible = self.entries[&ticket.id].worker_filter(self.context);
+        let entry = &self.entries[&ticket.id];
+        let can_use = self.spillover.queued_filter(self.queue, *ticket, entry);
 
         move |worker| {
             let worker = self.context.fleet.worker(worker);
-            worker.is_some_and(|worker| {
-                is_eligible(worker) && worker.takes_queued_requests(ticket.key, self.context.now)
-            })
+            worker.is_some_and(|worker| can_use(worker))
         }
     }
 

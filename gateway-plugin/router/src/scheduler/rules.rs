@@ -243,6 +243,7 @@ impl Rules<'_> {
             .filter(move |group| {
                 self.context
                     .is_awaited_by(*group, worker, self.context.pool.cache_role)
+                    && self.queue.competes_for(*group, worker)
             })
     }
 
@@ -254,7 +255,10 @@ impl Rules<'_> {
         self.position == Position::Behind
             && !workers.is_in_panic()
             && groups.any(|(group, _)| {
-                !group.needs_headroom
+                // A peer's requests may be waiting in another zone.
+                let is_here = !self.context.pool.has_zones || self.queue.own().has_group(*group);
+                is_here
+                    && !group.needs_headroom
                     && group.target.context_tokens == 0
                     && self
                         .context

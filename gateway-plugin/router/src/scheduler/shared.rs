@@ -17,7 +17,7 @@ use super::grant::Reservation;
 use super::queue::TicketId;
 use super::{QueueStatus, Scheduler};
 use crate::random::mix;
-use crate::workers::{Pool, Worker};
+use crate::workers::{Pool, Worker, ZoneId};
 
 /// The schedulers of a gateway, by pool ID.
 pub(crate) struct Schedulers {
@@ -65,7 +65,9 @@ impl Schedulers {
             return scheduler;
         }
 
-        let scheduler = Scheduler::new(Arc::clone(pool), self.environment().seed);
+        let environment = self.environment();
+        let zone = ZoneId::of(environment.config.load().mesh.zone.as_ref());
+        let scheduler = Scheduler::new(Arc::clone(pool), environment.seed, zone);
         let new = SharedScheduler(Arc::new(Shared {
             scheduler: Mutex::new(scheduler),
             common: Arc::clone(&self.common),

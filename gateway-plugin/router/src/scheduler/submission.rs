@@ -11,7 +11,7 @@ use crate::clock::Instant;
 use crate::config::Role;
 use crate::random::mix;
 use crate::scoring::{Attempt, Wait};
-use crate::workers::WorkerNo;
+use crate::workers::{WorkerNo, ZoneId};
 
 /// A request, with what its earlier attempts demand of the next one.
 pub(crate) struct Submission {
@@ -75,6 +75,7 @@ impl Submission {
         Attempt {
             number: self.number,
             role: Role::Both,
+            zone: ZoneId::default(),
             only: self.only,
             tried: &self.tried,
             context_tokens_min: self.context_tokens_min,

@@ -19,7 +19,8 @@ use crate::prediction::CheckState;
 use crate::rejection::Rejection;
 use crate::tuning::Tuning;
 use crate::workers::{
-    FleetSnapshot, Ineligible, Model, Needs, Pool, Tolerance, Worker, WorkerNo, eligibility,
+    FleetSnapshot, Ineligible, Model, Needs, Pool, Tolerance, Worker, WorkerList, WorkerNo, ZoneId,
+    eligibility,
 };
 
 /// Time after which the measured speed of an idle worker is ignored.
@@ -30,6 +31,8 @@ const SLOWNESS_AGE_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct Attempt<'a> {
     pub(crate) number: u32,
     pub(crate) role: Role,
+    /// The zone of the attempt's other worker, if it has a separate prefill.
+    pub(crate) zone: ZoneId,
     pub(crate) only: Option<WorkerNo>,
     pub(crate) tried: &'a [WorkerNo],
     /// Shortest context that has not rejected the request.
@@ -52,6 +55,8 @@ pub(crate) struct Candidates<'a> {
     pub(crate) index: &'a IndexSnapshot,
     pub(crate) model: &'a Model,
     pub(crate) needs: Needs<'a>,
+    /// Whether the local workers are preferred, because the model also has remote ones and a local one is eligible.
+    pub(crate) prefers_local: bool,
     /// Whether the load of other gateways counts.
     pub(crate) counts_others: bool,
     /// Keyspace in which the request will be placed; `None` if coverage is ignored, so that evictions have no cost.
@@ -79,6 +84,7 @@ impl<'a> Candidates<'a> {
             index,
             model,
             needs: Self::needs(model, request, attempt, moment),
+            prefers_local: false,
             counts_others: true,
             keyspace: None,
         }
@@ -98,6 +104,7 @@ impl<'a> Candidates<'a> {
         Needs {
             serving: Some(&model.serving),
             role: Some(attempt.role),
+            zone: attempt.zone,
             context_tokens: if attempt.only.is_some() {
                 0
             } else {
@@ -130,6 +137,20 @@ impl<'a> Candidates<'a> {
         self.checks().any(|check| check.is_ok())
     }
 
+    fn any_local(&self) -> bool {
+        let mut local = self.fleet.resolve(&self.model.local.ascending);
+        local.any(|worker| self.check(worker).is_ok())
+    }
+
+    /// Returns the workers from which a selection takes its sample.
+    const fn preferred_list(&self) -> &'a WorkerList {
+        if self.prefers_local {
+            &self.model.local
+        } else {
+            &self.model.all
+        }
+    }
+
     /// Returns whether a healthy worker has already answered the request. That shows that the health checks work, and its
     /// error response is better than that of a dead worker.
     fn has_healthy_answer(&self, attempt: &Attempt<'_>) -> bool {
@@ -158,6 +179,9 @@ impl<'a> Candidates<'a> {
 
                 self.needs.tolerance = tolerance;
                 if self.any() {
+                    // A last resort cannot be waited for, so any zone's free slot will do.
+                    self.prefers_local =
+                        !self.model.remote.is_empty() && !self.is_in_panic() && self.any_local();
                     return Ok(self);
                 }
             }
@@ -202,8 +226,16 @@ impl<'a> Candidates<'a> {
 }
 
 impl Workers for Candidates<'_> {
-    fn all(&self) -> &[WorkerNo] {
-        self.model.workers()
+    fn preferred(&self) -> &[WorkerNo] {
+        &self.preferred_list().ascending
+    }
+
+    fn is_preferred(&self, no: WorkerNo) -> bool {
+        !self.prefers_local
+            || self
+                .fleet
+                .worker(no)
+                .is_some_and(|worker| !worker.is_remote())
     }
 
     fn is_eligible(&self, worker: WorkerNo) -> bool {
@@ -257,6 +289,14 @@ impl Workers for Candidates<'_> {
         (waiting_us * pool.prefill_rate.waiting_tokens_per_us()) as u64
     }
 
+    fn distance_tokens(&self, worker: WorkerNo) -> u64 {
+        if self.model.remote.is_empty() {
+            return 0;
+        }
+        let prefill_rate = &self.model.pool().state.prefill_rate;
+        prefill_rate.tokens_in(self.worker(worker).round_trip())
+    }
+
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
         let tokens = after_tokens..after_tokens.saturating_add(tokens);
         self.keyspace.map_or(0.0, |keyspace| {
@@ -299,7 +339,7 @@ impl Workers for Candidates<'_> {
     }
 
     fn ring(&self) -> &[(u64, WorkerNo)] {
-        &self.model.ring
+        &self.preferred_list().ring
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_crdt::id::{ModelName, WorkerId};
+use covey_crdt::id::{ModelName, WorkerId, ZoneName};
 use covey_prompt::RequestKind;
 
 use crate::accuracy::MissEvidence;
@@ -15,6 +15,10 @@ use crate::prediction::CheckState;
 pub struct Decision {
     /// The selected worker.
     pub chosen: Candidate,
+    /// The selected worker's zone, if it has one.
+    pub zone: Option<ZoneName>,
+    /// Whether the selected worker is in another zone than this gateway.
+    pub is_remote: bool,
     /// The part of the request that the worker computes.
     pub role: Role,
     /// The model or adapter whose workers were compared.
@@ -96,6 +100,8 @@ pub struct ScoreTerms {
     pub delay: u64,
     /// Tokens that an average worker could compute while the request waits for a slot.
     pub busy: u64,
+    /// Tokens that an average worker could compute during a round trip to the worker's zone, or 0 for a local worker.
+    pub distance: u64,
 }
 
 impl ScoreTerms {
@@ -108,6 +114,7 @@ impl ScoreTerms {
             self.evicted,
             self.delay,
             self.busy,
+            self.distance,
         ]
         .into_iter()
         .fold(0, u64::saturating_add)
@@ -171,6 +178,8 @@ pub enum Reason {
     Headroom,
     /// Some workers are reserved for low-usage tenants.
     Reserve,
+    /// The gateway's zone was saturated or had no eligible worker, so the request went to another zone.
+    Spillover,
 }
 
 impl Reason {

@@ -28,6 +28,6 @@ pub use self::eviction::eviction_cost;
 pub use self::pending::PendingCounts;
 pub(crate) use self::pending::{AFTER_ABORT, AFTER_PLACEMENT, PendingId, PendingPrompts};
 pub(crate) use self::prefixes::{History, Prefixes};
-pub(crate) use self::score::{Ranking, Scored, Workers};
+pub(crate) use self::score::{Ranking, Scored, Workers, rotated};
 pub(crate) use self::scorer::Scorer;
 pub(crate) use self::selection::{Comparison, Selection, in_grace};

@@ -1,7 +1,7 @@
 //! Ranks workers by the work, in tokens, that a request would cause on each of them. With the default [`Tuning`]:
 //!
 //! ```text
-//! score = queued + 2 × uncached + 4 × evicted + delay + busy
+//! score = queued + 2 × uncached + 4 × evicted + delay + busy + distance
 //! ```
 //!
 //! [`ScoreTerms`] explains the terms. As in "the power of two choices", only a few workers are compared. Load
@@ -12,6 +12,9 @@
 //! - a random sample of other workers;
 //! - the session's worker, which wins ties, and the worker that the scheduler offers;
 //! - during a partition, the prompt's fallback worker.
+//!
+//! With zones, all of these are local workers, except for the offered one and those that hold the request's own
+//! conversation. Whether a request spills over to other remote workers is up to the scheduler.
 //!
 //! Ranking is a pure function: equal arguments give equal results.
 
@@ -49,6 +52,8 @@ pub(crate) struct Query<'a> {
     pub(crate) shared_tokens: u64,
     /// The number of conversations that have recently used the shared prefix.
     pub(crate) shared_uses: u32,
+    /// Whether the request continues a conversation, and so may follow it to another zone.
+    pub(crate) is_follow_up: bool,
     /// An eligible worker that the scheduler offers. It is always compared, because sampling would rarely find it.
     pub(crate) offered: Option<WorkerNo>,
     /// The hash of the session ID.
@@ -57,6 +62,13 @@ pub(crate) struct Query<'a> {
     pub(crate) fallback: Option<Fallback>,
     /// The request's position in this gateway's round robin.
     pub(crate) turn: u64,
+}
+
+impl Query<'_> {
+    /// Returns whether a cache hit of this length includes earlier turns of the request's own conversation.
+    pub(crate) const fn is_own_conversation(&self, cached_tokens: u64) -> bool {
+        self.is_follow_up && cached_tokens > self.shared_tokens
+    }
 }
 
 /// Identifies the fallback worker, on which gateways agree by rendezvous hashing when they cannot share coverage.
@@ -70,8 +82,12 @@ pub(crate) struct Fallback {
 
 /// The workers and their load at one moment.
 pub(crate) trait Workers {
-    /// Returns all workers, eligible or not, in ascending order.
-    fn all(&self) -> &[WorkerNo];
+    /// Returns the preferred workers, eligible or not, in ascending order. These are the local workers, or all workers
+    /// if no local one is eligible.
+    fn preferred(&self) -> &[WorkerNo];
+
+    /// Returns whether the worker is one of [`Self::preferred`].
+    fn is_preferred(&self, worker: WorkerNo) -> bool;
 
     /// Returns whether the worker can be selected: healthy, not removed, not excluded.
     fn is_eligible(&self, worker: WorkerNo) -> bool;
@@ -95,6 +111,9 @@ pub(crate) trait Workers {
     /// worker could prefill in that time.
     fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
 
+    /// Returns the round-trip time to the worker's zone, expressed like [`Self::waiting_tokens`].
+    fn distance_tokens(&self, worker: WorkerNo) -> u64;
+
     /// Returns the cached tokens that `tokens` new ones would evict, each weighted by its probability of reuse. The
     /// `after_tokens` that were sent earlier, but have no placement yet, enter the cache first.
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64;
@@ -111,7 +130,7 @@ pub(crate) trait Workers {
     /// Returns the worker's prefill time per token relative to its pool's, or 1 if it is similar or unknown.
     fn slowness(&self, worker: WorkerNo) -> f64;
 
-    /// Returns the hash ring: all workers, sorted by the hash of their ID. The hashes are the same on every gateway.
+    /// Returns the hash ring: the preferred workers, sorted by the hash of their ID, which all gateways agree on.
     fn ring(&self) -> &[(u64, WorkerNo)];
 }
 
@@ -144,6 +163,15 @@ impl Ranking {
             reason,
             runners_up: Vec::new(),
         }
+    }
+
+    /// Switches to a worker that the ranking may not have compared, and records `reason`.
+    pub(crate) fn switch_to(&mut self, scored: Scored, reason: Reason) {
+        self.runners_up
+            .retain(|other| other.worker != scored.worker);
+        self.runners_up
+            .push(std::mem::replace(&mut self.chosen, scored));
+        self.reason = reason;
     }
 
     /// Keeps the chosen worker if `suits` accepts it, and otherwise switches to the best accepted runner-up and records
@@ -298,7 +326,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             .fold(self.query.sources.tokens(), u64::min);
         let tokens_per_sample = self.tuning.tokens_per_sample;
 
-        let workers = self.fleet.all().len();
+        let workers = self.fleet.preferred().len();
         let has_good_holder = !holders.is_empty() && tokens_at_stake < tokens_per_sample;
         let samples_min = if has_good_holder {
             SAMPLES_MIN
@@ -314,7 +342,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
 
     /// Adds randomly sampled workers to the holders in `compared`.
     fn add_samples(&self, compared: &mut Vec<Scored>, rng: &mut Rng) {
-        let workers = self.fleet.all().len();
+        let workers = self.fleet.preferred().len();
         let samples = self.sample_count(compared);
         let samples_max = samples.max(self.tuning.short_samples_max).min(workers);
         compared.reserve(samples + 2);
@@ -347,23 +375,33 @@ impl<'a, F: Workers> Scorer<'a, F> {
         }
 
         // In a small pool, a tie should go to the least recently used of all workers.
-        self.fleet.all().len() <= self.tuning.short_samples_max && is_tied(compared, best)
+        self.fleet.preferred().len() <= self.tuning.short_samples_max && is_tied(compared, best)
     }
 
     /// Adds the workers with the longest useful prefix according to `source`, until [`HOLDERS`] of them are compared.
     /// Holders that an earlier source added count towards that number.
     fn add_holders(&self, source: Source<'_>, compared: &mut Vec<Scored>, rng: &mut Rng) {
         let mut count = 0;
-        for step in source.steps {
+        for (position, step) in source.steps.iter().enumerate() {
             let saved = source.length.reusable_tokens(step.depth);
             if count >= HOLDERS || !self.is_useful(saved) {
                 break;
             }
 
+            // A system prompt that is cached in another zone must not pull requests there.
+            let may_leave_zone = position == 0 && self.query.is_own_conversation(saved);
+
             // The workers of one step have the same prefix, so random ones are picked and their load decides.
             count += count_compared(compared, step);
             while count < HOLDERS {
-                let Some(worker) = self.random_holder(step, rng.next(), compared) else {
+                let random = rng.next();
+                let mut holder = self.random_holder(step, random, compared);
+                if !may_leave_zone && holder.is_some_and(|worker| !self.fleet.is_preferred(worker))
+                {
+                    holder = self.preferred_holder(step, mix(random), compared);
+                }
+
+                let Some(worker) = holder else {
                     break;
                 };
                 compared.push(self.score(worker));
@@ -439,7 +477,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
 
     /// Compares all eligible workers. The scan starts at a random worker, which spreads out ties.
     fn least_loaded(&self, rng: &mut Rng) -> Option<Ranking> {
-        let workers = self.fleet.all();
+        let workers = self.fleet.preferred();
         let start = rng.below(workers.len());
 
         let chosen = workers[start..]
@@ -555,6 +593,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             evicted: (tuning.evicted_weight * evicted) as u64,
             delay: self.delay_cost(load, prefill_cost) as u64,
             busy: (tuning.busy_weight * slot_wait as f64) as u64,
+            distance: self.fleet.distance_tokens(worker),
         };
         Scored {
             worker,
@@ -631,21 +670,26 @@ impl<'a, F: Workers> Scorer<'a, F> {
             .find(|worker| self.can_add(*worker, compared))
     }
 
+    /// Like [`Self::random_holder`], but returns only a preferred worker.
+    fn preferred_holder(&self, step: &Step, random: u64, compared: &[Scored]) -> Option<WorkerNo> {
+        rotated(self.fleet.preferred(), random)
+            .find(|worker| step.contains(*worker) && self.can_add(*worker, compared))
+    }
+
     /// Returns the first eligible worker that has not been compared yet, searching from `start` and wrapping around.
     fn next_eligible(&self, start: u64, compared: &[Scored]) -> Option<WorkerNo> {
-        let workers = self.fleet.all();
-        let start = (start % (workers.len().max(1) as u64)) as usize;
-
-        workers[start..]
-            .iter()
-            .chain(&workers[..start])
-            .find(|worker| self.can_add(**worker, compared))
-            .copied()
+        rotated(self.fleet.preferred(), start).find(|worker| self.can_add(*worker, compared))
     }
 
     fn can_add(&self, worker: WorkerNo, compared: &[Scored]) -> bool {
         self.fleet.is_eligible(worker) && !is_compared(compared, worker)
     }
+}
+
+/// Visits all `workers`, beginning at position `start` and wrapping around. `start` may be any number.
+pub(crate) fn rotated(workers: &[WorkerNo], start: u64) -> impl Iterator<Item = WorkerNo> {
+    let start = (start % (workers.len().max(1) as u64)) as usize;
+    workers[start..].iter().chain(&workers[..start]).copied()
 }
 
 /// Returns the fraction of a shared prefix's prefill cost that this request does not pay, from 0 to 1. The cost of

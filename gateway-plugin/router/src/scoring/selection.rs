@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use covey_prompt::Request;
+use covey_prompt::{Api, Request};
 use tracing::debug_span;
 
 use super::candidates::{Attempt, Candidates, Moment};
-use super::decision::{Decision, Outcome, Shadow};
+use super::decision::{Decision, Outcome, Reason, Shadow};
 use super::prefixes::History;
 use super::score::{Fallback, Query, Ranking, Scored, Workers, rank, score_worker};
 use super::scorer::Scorer;
@@ -157,12 +157,14 @@ impl<'a> Selection<'a> {
                 sources,
                 shared_tokens: sources.length().reusable_tokens(history.shared_blocks),
                 shared_uses: history.shared_uses,
+                is_follow_up: false,
                 session,
                 offered: offered.filter(|worker| workers.is_eligible(*worker)),
                 fallback: None,
                 turn,
             },
         };
+        selection.query.is_follow_up = selection.is_follow_up();
         if scorer.link.view().is_partitioned() {
             selection.query.fallback = selection.fallback(pool.state.averages.external_share());
         }
@@ -254,6 +256,31 @@ impl<'a> Selection<'a> {
         (is_known && !self.request.prompt.is_first_turn) || self.attempt.only.is_some()
     }
 
+    /// Returns whether the request continues a conversation. A chat shows that even if the mesh has forgotten it.
+    fn is_follow_up(&self) -> bool {
+        let is_chat = matches!(
+            self.request.api,
+            Some(Api::Chat | Api::Responses | Api::Messages)
+        );
+        (is_chat && !self.request.prompt.is_first_turn) || self.is_started()
+    }
+
+    /// Returns whether a worker has earlier turns of the request's conversation cached.
+    pub(crate) const fn has_conversation(&self, scored: &Scored) -> bool {
+        self.query.is_own_conversation(scored.cached.claimed_tokens)
+    }
+
+    /// Returns whether a worker is remote, and is not where the request's conversation lives.
+    fn is_spillover(&self, scored: &Scored) -> bool {
+        // A decode worker is in the zone of the prefill worker, which is the one that has the conversation.
+        let follows_prefill = self.query.is_follow_up && !self.attempt.zone.is_unset();
+
+        self.workers.worker(scored.worker).is_remote()
+            && self.attempt.only.is_none()
+            && !follows_prefill
+            && !self.has_conversation(scored)
+    }
+
     /// Returns where the prompt was computed before.
     fn origin(&self, chosen: &Scored) -> MissEvidence {
         let workers = self.workers;
@@ -325,6 +352,8 @@ impl<'a> Selection<'a> {
         let selection_time = scorer.clock.since(workers.needs.now);
         Decision {
             chosen: workers.candidate(chosen),
+            zone: worker.zone(),
+            is_remote: worker.is_remote(),
             role: worker.role(),
             model: workers.model.card().name.clone(),
             runners_up: ranking
@@ -333,7 +362,11 @@ impl<'a> Selection<'a> {
                 .map(|scored| workers.candidate(scored))
                 .collect(),
             policy: scorer.policy,
-            reason: ranking.reason,
+            reason: if self.is_spillover(chosen) {
+                Reason::Spillover
+            } else {
+                ranking.reason
+            },
             outcome: if self.mode == RoutingMode::On {
                 outcome(scorer, chosen, self.looked_up, workers, query)
             } else {

@@ -163,6 +163,7 @@ impl Rig {
             Local::Place { worker, .. } => Some(worker.clone()),
             Local::Probed { .. }
             | Local::Listed { .. }
+            | Local::Remote { .. }
             | Local::Removed { .. }
             | Local::Reset { .. }
             | Local::RaiseIncarnation { .. }

@@ -141,6 +141,49 @@ fn a_replacement_prefill_waits_for_a_full_prefill_worker() {
     }
 }
 
+#[test]
+fn a_prefill_worker_and_its_decode_worker_are_always_in_one_zone() {
+    let zone = |name| covey_crdt::id::ZoneName::new(name).ok();
+    // Zone `c` has no decode worker, and the decode worker in zone `a` is full after one request.
+    let layout = [
+        ("a", Role::Prefill, 100),
+        ("a", Role::Decode, 1),
+        ("b", Role::Prefill, 100),
+        ("b", Role::Decode, 100),
+        ("c", Role::Prefill, 100),
+    ];
+
+    for (home, expected_in_a) in [("a", Some(1)), ("b", Some(0)), ("c", None)] {
+        let mut config = with_one_slot_each(layout.len());
+        config.transfer = crate::config::Transfer::Sglang;
+        config.mesh.zone = zone(home);
+        for (spec, (name, role, slots)) in config.workers.iter_mut().zip(layout) {
+            spec.zone = zone(name);
+            spec.role = role;
+            spec.slots = Some(slots);
+        }
+        let router = Rig::new(config).router;
+
+        let mut running = Vec::new();
+        let mut in_a = 0;
+        for _ in 0..4 * LIMIT {
+            let mut dispatch =
+                router.dispatch(router.read(Some(Api::Completions), br#"{"prompt":"x"}"#));
+            let mut decode = poll(&mut dispatch).expect("a decode worker");
+            let prefill = dispatch.prefill(&mut decode).ok().flatten();
+            let prefill = prefill.expect("a prefill worker");
+
+            assert_eq!(prefill.worker().zone(), decode.worker().zone());
+            in_a += usize::from(decode.worker().zone() == zone("a"));
+            running.push((dispatch, decode, prefill));
+        }
+        assert!(
+            expected_in_a.is_none_or(|expected| in_a == expected),
+            "{home}: {in_a}"
+        );
+    }
+}
+
 /// The worst case for a scheduler: half of the workers are free, but no queued request can use them. Comparing every
 /// request with every free worker would take ten million eligibility checks.
 #[test]

@@ -6,6 +6,7 @@ use covey_prompt::Subset;
 use super::breaker::Scope;
 use super::drain::Drain;
 use super::worker::{Worker, WorkerNo};
+use super::zone::ZoneId;
 use crate::bits::Bits;
 use crate::clock::Instant;
 use crate::config::Role;
@@ -17,6 +18,8 @@ pub(crate) struct Needs<'a> {
     pub(crate) serving: Option<&'a Bits>,
     /// The required role. [`Role::Both`] accepts every worker that generates responses.
     pub(crate) role: Option<Role>,
+    /// The zone of the request's other worker. KV blocks are not transferred between zones.
+    pub(crate) zone: ZoneId,
     /// The context length that the prompt and its output need.
     pub(crate) context_tokens: u64,
     /// The only worker that can answer, such as the one that has a stored response.
@@ -60,6 +63,8 @@ pub enum Ineligible {
     OtherModel,
     /// The worker has a different role in prefill/decode disaggregation.
     OtherRole,
+    /// The request's prefill worker and decode worker would be in different zones.
+    OtherZone,
     /// The caller cannot use the worker, for example because it is outside Envoy's endpoint subset.
     OutsideSubset,
     /// An operator has removed the worker from the mesh.
@@ -96,6 +101,9 @@ pub(crate) fn eligibility(
     }
     if needs.role.is_some_and(|role| !can_act_as(worker, role)) {
         return Err(Ineligible::OtherRole);
+    }
+    if !needs.zone.matches(worker.zone_id()) {
+        return Err(Ineligible::OtherZone);
     }
     if let Some(subset) = needs.subset
         && !subset.allows(worker.id(), &worker.peek_spec().url)

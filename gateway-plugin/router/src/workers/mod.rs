@@ -2,6 +2,7 @@
 //!
 //! - A [`Worker`] is one engine rank. Its [`WorkerSpec`](crate::WorkerSpec) comes from the settings, and its [`Description`] from probes.
 //!   A worker is *listed* if it is in this gateway's configuration. Other workers are known only through the mesh.
+//!   A worker is *remote* if it is in another zone than this gateway, and otherwise *local*.
 //! - A [`Pool`] consists of the workers that serve one base model. [`Models`] maps the model, alias or adapter name in
 //!   a request to its pool.
 //! - `eligibility` decides whether a worker can get a request. It considers active health checks ([`Health`]), the
@@ -24,6 +25,7 @@ pub(crate) mod probing;
 mod retry_budget;
 mod snapshot;
 mod worker;
+mod zone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,11 +46,13 @@ pub use self::eligibility::Ineligible;
 pub(crate) use self::eligibility::{Needs, Tolerance, eligibility};
 pub(crate) use self::health::Transition;
 pub use self::health::{Check, Health};
+pub(crate) use self::models::WorkerList;
 pub use self::models::{Model, Models};
 pub(crate) use self::outliers::Outliers;
 pub use self::pool::Pool;
 pub use self::snapshot::FleetSnapshot;
 pub use self::worker::{Worker, WorkerNo};
+pub(crate) use self::zone::ZoneId;
 use crate::clock::Instant;
 use crate::config::Config;
 pub use crate::engine::ModelCard;

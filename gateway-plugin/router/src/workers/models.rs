@@ -25,18 +25,45 @@ const KEPT_MODELS_MAX: usize = 1_024;
 pub struct Model {
     card: ModelCard,
     pool: Arc<Pool>,
-    workers: Vec<WorkerNo>,
-    /// `workers` as a set.
+    /// All workers that accept the name.
+    pub(crate) all: WorkerList,
+    /// Those of them that are local.
+    pub(crate) local: WorkerList,
+    /// Those of them that are remote, in ascending order.
+    pub(crate) remote: Vec<WorkerNo>,
+    /// `all` as a set.
     pub(crate) serving: Bits,
     /// A hash of the name, which identifies the model in the queues of all gateways.
     pub(crate) scope: u32,
-    /// `workers` sorted by the hash of their ID, for rendezvous hashing. The order is the same on all gateways.
-    pub(crate) ring: Vec<(u64, WorkerNo)>,
     context_tokens: Option<u64>,
     routing_mode: RoutingMode,
     /// Whether admission control can make this model's requests wait for KV cache headroom.
     pub(crate) has_admission: bool,
     pub(crate) format: PromptFormat,
+}
+
+/// Some of a model's workers, in the two orders that a selection needs.
+#[derive(Debug)]
+pub(crate) struct WorkerList {
+    pub(crate) ascending: Vec<WorkerNo>,
+    /// Sorted by the hash of the ID, for rendezvous hashing. The order is the same on all gateways.
+    pub(crate) ring: Vec<(u64, WorkerNo)>,
+}
+
+impl WorkerList {
+    /// Creates the list from `workers`, which are in ascending order.
+    fn new(workers: &[&Worker]) -> Self {
+        let mut ring: Vec<_> = workers
+            .iter()
+            .map(|worker| (worker.id_hash(), worker.no()))
+            .collect();
+        ring.sort_unstable();
+
+        Self {
+            ascending: workers.iter().map(|worker| worker.no()).collect(),
+            ring,
+        }
+    }
 }
 
 impl Model {
@@ -62,17 +89,15 @@ impl Model {
             &card.base
         };
 
-        let mut ring: Vec<_> = workers
-            .iter()
-            .map(|worker| (worker.id_hash(), worker.no()))
-            .collect();
-        ring.sort_unstable();
+        let (remote, local): (Vec<&Worker>, Vec<&Worker>) =
+            workers.iter().partition(|worker| worker.is_remote());
 
         Self {
-            ring,
             scope: xxh3_64(card.name.as_str().as_bytes()) as u32,
             pool: Arc::clone(pool),
-            workers: workers.iter().map(|worker| worker.no()).collect(),
+            all: WorkerList::new(workers),
+            local: WorkerList::new(&local),
+            remote: remote.iter().map(|worker| worker.no()).collect(),
             serving: workers.iter().map(|worker| worker.no().0).collect(),
             context_tokens: workers
                 .iter()
@@ -111,7 +136,7 @@ impl Model {
     /// Returns the workers that accept the name, in ascending order.
     #[must_use]
     pub fn workers(&self) -> &[WorkerNo] {
-        &self.workers
+        &self.all.ascending
     }
 
     /// Returns the longest context length among the model's workers, or `None` if any worker's is unknown.
@@ -264,11 +289,11 @@ impl Models {
             .map(ModelCard::base)
             .chain(pools.keys().map(ModelCard::base))
             .filter_map(|card| by_name.get(&card.id()))
-            .min_by_key(|model| model.workers.is_empty())
+            .min_by_key(|model| model.workers().is_empty())
             .cloned();
         let by_scope = sorted
             .iter()
-            .filter(|model| model.workers.len() < model.pool.workers().len())
+            .filter(|model| model.workers().len() < model.pool.workers().len())
             .map(|model| (model.scope, Arc::clone(model)))
             .collect();
 
@@ -393,7 +418,7 @@ fn without_workers(
     let listed: Bits = workers.iter().map(|(worker, _)| worker.no().0).collect();
     let scaled_to_zero = previous
         .iter()
-        .filter(|model| model.workers.iter().all(|no| !listed.contains(no.0)))
+        .filter(|model| model.workers().iter().all(|no| !listed.contains(no.0)))
         .take(KEPT_MODELS_MAX)
         .map(|model| model.card.clone());
     cards.extend(scaled_to_zero);

@@ -36,7 +36,7 @@ const SERVICE_WEIGHT: f64 = 0.05;
 pub struct Pool {
     name: ModelName,
     workers: Vec<WorkerNo>,
-    /// The workers that do both prefill and decode, in the same order on all gateways.
+    /// The local workers that do both prefill and decode, in the same order on all gateways of a zone.
     pub(crate) ring: Vec<WorkerNo>,
     engine: &'static EngineKind,
     tokenizer: Option<Arc<Tokenizer>>,
@@ -47,6 +47,8 @@ pub struct Pool {
     pub(crate) cache_role: Role,
     /// The number of workers with `cache_role`.
     pub(crate) cache_count: usize,
+    /// Whether any worker has a zone.
+    pub(crate) has_zones: bool,
     /// The workers' distinct context lengths, in tokens.
     context_lengths: BTreeSet<u64>,
     /// A hash of the pool's name.
@@ -93,7 +95,7 @@ impl Pool {
         let id = xxh3_64(name.as_str().as_bytes());
         let mut ring: Vec<_> = workers
             .iter()
-            .filter(|worker| worker.role() == Role::Both)
+            .filter(|worker| worker.role() == Role::Both && !worker.is_remote())
             .collect();
         ring.sort_unstable_by_key(|worker| worker.id_hash());
 
@@ -114,6 +116,7 @@ impl Pool {
                 .iter()
                 .filter(|worker| worker.role() == cache_role)
                 .count(),
+            has_zones: workers.iter().any(|worker| !worker.zone_id().is_unset()),
             context_lengths: workers
                 .iter()
                 .map(|worker| worker.context_tokens())

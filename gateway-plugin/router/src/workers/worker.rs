@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::id::{Incarnation, WorkerId, ZoneName};
 use covey_mesh::input::Load;
 use crossbeam::atomic::AtomicCell;
 use parking_lot::{Mutex, MutexGuard};
@@ -19,7 +19,8 @@ use super::breaker::{Breaker, Scope};
 use super::description::Description;
 use super::health::Health;
 use super::learned::Learned;
-use crate::clock::{AtomicInstant, Instant};
+use super::zone::ZoneId;
+use crate::clock::{AtomicInstant, Instant, micros};
 use crate::config::{Config, Role, WorkerSpec};
 use crate::end::End;
 use crate::engine::{Capacity, Report};
@@ -34,6 +35,8 @@ const DISPUTES: u32 = 2;
 /// How long a duplicate worker ID is reported. This outlasts the minute for which the mesh ignores a flapping boot ID,
 /// during which only one of the two engines is contradicted.
 const DISPUTE_DURATION: Duration = Duration::from_secs(90);
+/// The assumed round-trip time to another zone, until the mesh has measured it to one of that zone's gateways.
+const DEFAULT_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// A worker's index in this gateway's tables and bitsets. It is not reused while the [`Worker`] is referenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,10 +49,14 @@ pub struct Worker {
     no: WorkerNo,
     id_hash: u64,
     spec: ArcSwap<WorkerSpec>,
-    /// A copy from `spec`, as is `is_drained`. Every decision reads these for many workers, and loading `spec` involves
-    /// a memory fence that would serialize the reads.
+    /// A copy from `spec`, as are the next three fields. Every decision reads these for many workers, and loading `spec`
+    /// involves a memory fence that would serialize the reads.
     role: AtomicCell<Role>,
     is_drained: AtomicBool,
+    zone: AtomicCell<ZoneId>,
+    is_remote: AtomicBool,
+    /// The round-trip time to the worker's zone, which counts only while the worker is remote.
+    round_trip_us: AtomicU64,
     description: ArcSwap<Description>,
     /// A copy from `description`, because every decision reads it. `u64::MAX` if unknown.
     context_tokens: AtomicU64,
@@ -133,6 +140,9 @@ impl Worker {
             spec: ArcSwap::from_pointee(WorkerSpec::new(id.clone())),
             role: AtomicCell::default(),
             is_drained: AtomicBool::new(false),
+            zone: AtomicCell::default(),
+            is_remote: AtomicBool::new(false),
+            round_trip_us: AtomicU64::new(micros(DEFAULT_ROUND_TRIP)),
             id,
             no,
             description: ArcSwap::default(),
@@ -187,6 +197,38 @@ impl Worker {
     /// Returns whether the settings drain the worker. An operator's [`Drain`](super::Drain) is separate from this.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// Returns the worker's configured zone.
+    #[must_use]
+    pub fn zone(&self) -> Option<ZoneName> {
+        if self.zone_id().is_unset() {
+            return None;
+        }
+        self.peek_spec().zone.clone()
+    }
+
+    pub(crate) fn zone_id(&self) -> ZoneId {
+        self.zone.load()
+    }
+
+    /// Returns whether the worker and this gateway are in different zones.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        self.is_remote.load(Ordering::Relaxed)
+    }
+
+    /// Returns the round-trip time to the worker's zone, or zero if the worker is local.
+    pub(crate) fn round_trip(&self) -> Duration {
+        if !self.is_remote() {
+            return Duration::ZERO;
+        }
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        self.round_trip_us
+            .store(micros(round_trip), Ordering::Relaxed);
     }
 
     /// Like [`Self::spec`], but avoids updating the reference count. Hold the guard only briefly.
@@ -517,6 +559,11 @@ impl Worker {
         let old = self.spec.swap(Arc::new(spec.clone()));
         self.role.store(spec.role);
         self.is_drained.store(spec.is_drained, Ordering::Relaxed);
+
+        let zone = ZoneId::of(spec.zone.as_ref());
+        let is_local = zone.matches(ZoneId::of(config.mesh.zone.as_ref()));
+        self.zone.store(zone);
+        self.is_remote.store(!is_local, Ordering::Relaxed);
 
         if !was_listed || old.url != spec.url {
             self.health.reset();

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use covey_crdt::change::WorkerView;
-use covey_crdt::id::ModelName;
+use covey_crdt::id::{ModelName, ZoneName};
 use covey_crdt::limits::NAME_BYTES_MAX;
 use covey_router::{Endpoint, KvEventSource, Role, WorkerSpec};
 
 /// Keys of the labels that describe an added worker.
-const KEYS: [&str; 12] = [
+const KEYS: [&str; 13] = [
     "added",
     "url",
     "events",
@@ -22,6 +22,7 @@ const KEYS: [&str; 12] = [
     "slots",
     "role",
     "bootstrap",
+    "zone",
 ];
 /// How many of a record's 64 labels the settings may use.
 const LABELS_MAX: usize = 56;
@@ -57,6 +58,9 @@ pub(super) fn encode(spec: &WorkerSpec) -> Vec<Arc<str>> {
     if spec.bootstrap_port != default.bootstrap_port {
         labels.push(format!("bootstrap={}", spec.bootstrap_port));
     }
+    if let Some(zone) = &spec.zone {
+        labels.push(format!("zone={zone}"));
+    }
 
     labels.into_iter().map(Arc::from).collect()
 }
@@ -68,13 +72,15 @@ pub(super) fn fits(spec: &WorkerSpec) -> bool {
 }
 
 /// Decodes a worker's settings, ignoring invalid optional values. Returns `None` if there is no valid `url` label,
-/// which means that the worker was not added at runtime.
+/// which means that the worker was not added at runtime, or if the zone is invalid.
 pub(super) fn decode(record: &WorkerView) -> Option<WorkerSpec> {
     let value = |key| values(record, key).next();
     let endpoint = |key| Endpoint::parse(value(key)?).ok();
 
     let mut spec = WorkerSpec::parse(value("url")?).ok()?;
     spec.id = record.worker.clone();
+    // An invalid zone must not be ignored, because a worker without a zone gets prompts from every zone.
+    spec.zone = value("zone").map(ZoneName::new).transpose().ok()?;
     spec.models = model_names(record, "model");
     spec.adapters = model_names(record, "adapter");
     spec.context_tokens = value("context").and_then(|tokens| tokens.parse().ok());
@@ -151,6 +157,7 @@ mod tests {
         full.slots = Some(4);
         full.role = Role::Prefill;
         full.bootstrap_port = 9;
+        full.zone = Some(ZoneName::new("eu").expect("a name"));
         let mut spec = plain.clone();
         spec.adapters = vec![name("sql"); 64];
         assert!(!fits(&spec));

@@ -7,6 +7,8 @@
 //! the worker's *incarnation* counter, which grows with every restart or removal, and the highest counter wins.
 //!
 //! Any mesh member can write labels, so each gateway checks added workers against its own [`Config::allowed_networks`].
+//! It also ignores workers in zones that its configuration leaves out, so that an addition in one zone does not make
+//! the other zones send their prompts there.
 
 mod labels;
 
@@ -37,6 +39,10 @@ const SYNC_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The error message for a worker outside the allowed networks.
 pub const NOT_ALLOWED: &str = "the worker's addresses must be IP addresses within engines.allowed_networks; \
     add its network there on each gateway, or add the worker to the configuration";
+
+/// The error message for a worker in a zone that the configuration leaves out.
+const ZONE_NOT_LISTED: &str = "this gateway sends no requests to the worker's zone, because its configuration lists \
+    no worker there; check the zone's name, or add the worker through a gateway in that zone";
 
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
 pub(super) struct Registry {
@@ -98,6 +104,9 @@ impl Registry {
         if conflicts(&self.router.config().workers, &spec) {
             return reject("the ID or URL belongs to another worker");
         }
+        if !is_zone_listed(&state.configured, &spec) {
+            return reject(ZONE_NOT_LISTED);
+        }
         if !is_allowed(&state.configured, &spec) {
             return reject(NOT_ALLOWED);
         }
@@ -149,7 +158,7 @@ impl Registry {
         let State { configured, added } = &*self.state.lock();
         let specs = added.values().map(|entry| &entry.spec);
         specs
-            .filter(|spec| !conflicts(&configured.workers, spec) && !is_allowed(configured, spec))
+            .filter(|spec| is_wanted(configured, spec) && !is_allowed(configured, spec))
             .cloned()
             .collect()
     }
@@ -180,7 +189,10 @@ impl Registry {
             has_changed = true;
 
             let entry = state.added.get(&record.worker);
-            if entry.is_some_and(|entry| !is_allowed(&state.configured, &entry.spec)) {
+            if let Some(Addition { spec, .. }) = entry
+                && is_wanted(&state.configured, spec)
+                && !is_allowed(&state.configured, spec)
+            {
                 warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
             }
         }
@@ -197,13 +209,10 @@ impl Registry {
         added: &BTreeMap<WorkerId, Addition>,
     ) -> Result<(), InvalidConfig> {
         let mut config = configured.clone();
-        // A configured worker takes precedence over an added one with the same ID or URL.
         let specs = added.values().map(|entry| &entry.spec);
         config.workers.extend(
             specs
-                .filter(|spec| {
-                    !conflicts(&configured.workers, spec) && is_allowed(configured, spec)
-                })
+                .filter(|spec| is_wanted(configured, spec) && is_allowed(configured, spec))
                 .cloned(),
         );
         self.workers.set_base(config)
@@ -290,6 +299,24 @@ pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
         worker: spec.id.clone(),
         reason,
     })
+}
+
+/// Returns whether an added worker is meant for this gateway. It is not if its zone is left out, or if a configured
+/// worker has the same ID or URL and so takes precedence. Neither case is a fault.
+fn is_wanted(config: &Config, spec: &WorkerSpec) -> bool {
+    is_zone_listed(config, spec) && !conflicts(&config.workers, spec)
+}
+
+/// Returns whether the configuration lets this gateway send requests to the worker's zone. An unset zone matches every
+/// zone.
+fn is_zone_listed(config: &Config, spec: &WorkerSpec) -> bool {
+    let Some(zone) = &spec.zone else {
+        return true;
+    };
+
+    let is_local = config.mesh.zone.as_ref().is_none_or(|own| own == zone);
+    let has_worker = config.workers.iter().any(|listed| listed.zone == spec.zone);
+    is_local || has_worker || config.allowed_zones.contains(zone)
 }
 
 /// Returns whether the worker's URL and KV event endpoints all lie within the allowed networks.

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::{Finding, OUT_OF_SYNC_EFFECT, Text};
+use crate::convergence::lag_ms_max;
 use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
 use crate::{GatewayView, LAST_SEEN_MS_MAX, LinkView, REPORT_MS_MAX};
@@ -72,6 +73,16 @@ impl<'a> Links<'a> {
         self.rows[from].links.get(to)?.as_ref()
     }
 
+    /// Returns whether a gateway has been missing a reachable peer's ops for longer than their distance explains.
+    pub(crate) fn is_lagging(&self, gateway: usize) -> bool {
+        self.reachable.iter().any(|&peer| {
+            let zones = [gateway, peer].map(|index| self.rows[index].zone.as_deref());
+            self.link(gateway, peer).is_some_and(|link| {
+                link.is_up() && link.lag_ms >= Some(lag_ms_max(zones, link.rtt_us))
+            })
+        })
+    }
+
     /// Returns whether `listener` is known to have heard from `sender` recently.
     fn has_heard_from(&self, listener: usize, sender: usize) -> bool {
         let report_age_ms = self.rows[listener].age_ms.unwrap_or(0);
@@ -119,6 +130,38 @@ impl<'a> Links<'a> {
         list(&names)
     }
 
+    /// Returns the sorted zones of some gateways, or `None` if one of them has no zone.
+    fn zones<'n>(&self, gateways: impl IntoIterator<Item = &'n usize>) -> Option<Vec<&str>> {
+        let zones: Option<BTreeSet<&str>> = gateways
+            .into_iter()
+            .map(|index| self.rows[*index].zone.as_deref())
+            .collect();
+        Some(zones?.into_iter().collect())
+    }
+
+    /// Says which zones are cut off, as in "Zone eu is cut off from zones asia, us". Returns `None` unless the
+    /// `unreachable` gateways are exactly those of some zones.
+    fn describe_cut_off_zones(&self, unreachable: &[usize]) -> Option<String> {
+        let far_side = self.zones(unreachable)?;
+        let near_side = self.zones(&self.reachable)?;
+        if near_side.is_empty() || far_side.iter().any(|zone| near_side.contains(zone)) {
+            return None;
+        }
+
+        // Both sides name the one with fewer zones first.
+        let mut sides = [far_side, near_side];
+        sides.sort_by_key(Vec::len);
+        let [minority, majority] = sides;
+        Some(format!(
+            "{} {} {} cut off from {} {}",
+            plural(minority.len(), "Zone", "Zones"),
+            list(&minority),
+            plural(minority.len(), "is", "are"),
+            plural(majority.len(), "zone", "zones"),
+            list(&majority)
+        ))
+    }
+
     fn is_any_running(&self, gateways: &[usize]) -> bool {
         gateways.iter().any(|index| self.has_fresh_report[*index])
     }
@@ -160,6 +203,11 @@ impl<'a> Links<'a> {
         } else {
             self.describe_silent(&unreachable)
         };
+        if let Some(zones) = self.describe_cut_off_zones(&unreachable) {
+            let summary = &mut finding.text.summary;
+            *summary = format!("{zones}. {summary}");
+        }
+
         // A partition can look like individual failures as it begins or heals, so both are tracked as one incident.
         "unreachable".clone_into(&mut finding.dedup_key);
         Some(finding.with_duration(longest_silence_ms))

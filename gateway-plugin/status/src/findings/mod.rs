@@ -4,6 +4,7 @@
 //! - [`links`] detects network problems.
 //! - [`replicas`] detects problems with individual gateways.
 //! - [`settings`] detects configuration drift between gateways.
+//! - [`clashes`] detects worker IDs that are used in several zones.
 //! - [`reported`] merges the problems that each gateway detected locally.
 //! - [`symptoms`] detects traffic that has begun to fail, with the help of [`surges`] and [`baseline`].
 //! - [`history`] compares pools and workers with their own past.
@@ -13,6 +14,7 @@
 
 pub(super) mod baseline;
 pub(super) mod cache_hits;
+pub(super) mod clashes;
 pub(super) mod history;
 pub(super) mod latency;
 pub(super) mod links;
@@ -86,8 +88,8 @@ impl Finding {
         use IncidentKind::{
             CacheMisses, CrashLoop, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging,
             MeshFull, NoSeed, NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused,
-            RequestsFailing, SelfCheckFailed, SettingsDiffer, TenantFailing, WorkerDown,
-            WorkerFailing, WorkerStalled,
+            RequestsFailing, SelfCheckFailed, SettingsDiffer, TenantFailing, WorkerDisputed,
+            WorkerDown, WorkerFailing, WorkerStalled,
         };
 
         let is_same_pool = self.affects(&other.subject);
@@ -97,6 +99,12 @@ impl Finding {
             }
             (CrashLoop, WorkerDown | WorkerFailing) => {
                 !other.workers.is_empty()
+                    && other.workers.iter().all(|id| self.workers.contains(id))
+            }
+            // Routers also notice that two engines answer, but a clash between zones names the cause.
+            (WorkerDisputed, WorkerDisputed) => {
+                self.subject == clashes::SUBJECT
+                    && other.subject != clashes::SUBJECT
                     && other.workers.iter().all(|id| self.workers.contains(id))
             }
             // When a gateway has no workers at all, that incident already quotes the discovery error.

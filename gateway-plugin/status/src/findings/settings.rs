@@ -14,6 +14,8 @@ use crate::text::{list, plural};
 pub const VERSION_SETTING: &str = "version";
 /// The setting name under which a gateway reports its secrets: space-separated fingerprints, the presented one first.
 pub const SECRETS_SETTING: &str = "secrets";
+/// The setting name under which a gateway summarizes its worker list. Only gateways in the same zone must agree on it.
+pub const WORKERS_SETTING: &str = "workers";
 
 /// Maximum number of distinct values that a finding quotes.
 const VALUES_MAX: usize = 3;
@@ -23,20 +25,24 @@ type GatewaysByValue<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
 /// Returns a finding for each setting on which gateways disagree. A gateway that omits a setting is not compared.
 pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
-    let mut settings: BTreeMap<&str, GatewaysByValue<'_>> = BTreeMap::new();
+    // The key is a setting, and the zone within which it is compared.
+    let mut settings: BTreeMap<(&str, Option<&str>), GatewaysByValue<'_>> = BTreeMap::new();
     for reporter in reporters {
         for (setting, value) in &reporter.stats.settings {
-            let values = settings.entry(setting).or_default();
+            let zone = reporter.zone.filter(|_| setting == WORKERS_SETTING);
+            let values = settings.entry((setting, zone)).or_default();
             values.entry(value).or_default().push(reporter.name);
         }
     }
 
     // Secrets legitimately differ during a rotation, so they have a separate check.
-    let secrets = settings.remove(SECRETS_SETTING).unwrap_or_default();
+    let secrets = settings
+        .remove(&(SECRETS_SETTING, None))
+        .unwrap_or_default();
     settings
         .into_iter()
         .filter(|(_, values)| values.len() > 1)
-        .map(|(setting, values)| describe_drift(setting, values))
+        .map(|((setting, zone), values)| describe_drift(setting, zone, values))
         .chain(unaccepted_secret(&secrets))
         .collect()
 }
@@ -73,7 +79,7 @@ fn unaccepted_secret(secrets: &GatewaysByValue<'_>) -> Option<Finding> {
 }
 
 /// Describes a setting that has several values. The gateways that deviate from the most common value are the location.
-fn describe_drift(setting: &str, values: GatewaysByValue<'_>) -> Finding {
+fn describe_drift(setting: &str, zone: Option<&str>, values: GatewaysByValue<'_>) -> Finding {
     let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by_key(|(_, gateways)| Reverse(gateways.len()));
     let (most_common, deviating) = values
@@ -98,14 +104,21 @@ fn describe_drift(setting: &str, values: GatewaysByValue<'_>) -> Finding {
         return Finding::new(IncidentKind::VersionsDiffer, "", list(&outliers), text);
     }
 
+    let scope = zone.map_or_else(String::new, |zone| format!(" in zone {zone}"));
     let text = Text::new(
-        format!("The setting `{setting}` differs between gateways: {summary}"),
+        format!("The setting `{setting}` differs between gateways{scope}: {summary}"),
         effect_of_drift(setting),
         format!(
-            "Set the same `{setting}` on all gateways, and reload or restart the changed ones."
+            "Set the same `{setting}` on all gateways{scope}, and reload or restart the changed ones."
         ),
     );
-    Finding::new(IncidentKind::SettingsDiffer, setting, list(&outliers), text)
+    let subject = format!("{setting}{scope}");
+    Finding::new(
+        IncidentKind::SettingsDiffer,
+        &subject,
+        list(&outliers),
+        text,
+    )
 }
 
 /// Explains what happens to requests while gateways disagree on a setting.
@@ -114,7 +127,7 @@ fn effect_of_drift(setting: &str) -> &'static str {
         "block_bytes" => {
             "No requests fail. Gateways with different block sizes cannot match each other's prompts, so the cache hit rate drops."
         }
-        "workers" => {
+        WORKERS_SETTING => {
             "No requests fail. A gateway cannot continue a conversation on a worker that it does not list."
         }
         "keys" => {

@@ -105,6 +105,7 @@ impl FinishedRequest<'_> {
         if counts.client_errors > 0 {
             return counts;
         }
+        counts.remote = u64::from(self.decision.is_some_and(|decision| decision.is_remote));
         self.count_latency(&mut counts);
         self.count_prompt(&mut counts);
         if counts.slow > 0 {

@@ -8,6 +8,7 @@ mod ended;
 mod problems;
 mod results;
 mod settings;
+mod worker_list;
 mod workers;
 
 pub use crate::incident_kind::problem;

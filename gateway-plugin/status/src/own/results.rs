@@ -17,8 +17,10 @@ use smol_str::{SmolStr, ToSmolStr as _};
 
 use super::clients::{Caller, Familiarity, LastServed, ServedClients};
 use super::ended::{FinishedRequest, RequestOutcome};
+use super::worker_list::ListSender;
 use crate::results::SUBJECTS_MAX;
 use crate::results::counts::{Counts, QueueView, Row, Subject};
+use crate::results::worker_lists::ListPage;
 
 /// Minimum time between batches, just under the one-second interval between reports.
 const PERIOD: Duration = Duration::from_millis(900);
@@ -39,6 +41,9 @@ pub struct LocalResults {
     had_queues: bool,
     /// Whether the next batch must report a reload.
     has_reloaded: bool,
+    list_sender: ListSender,
+    /// The page of the worker list that the next batch must carry.
+    pub(crate) list_page: Option<ListPage>,
     /// The clients that were recently served.
     pub clients: ServedClients,
 }
@@ -118,6 +123,7 @@ impl LocalResults {
         let now = router.clock().now();
         if now >= self.next_batch_at {
             self.next_batch_at = now + PERIOD;
+            self.list_page = self.list_sender.next_page(router);
             self.pack(queue_rows(router));
         }
         self.last_batches()
@@ -165,10 +171,21 @@ impl LocalResults {
     pub(crate) fn pack(&mut self, queues: Vec<Row>) {
         // After the queues drain, one more batch is needed to tell the peers so.
         let had_queues = std::mem::replace(&mut self.had_queues, !queues.is_empty());
-        if self.unsent.is_empty() && queues.is_empty() && !had_queues && !self.has_reloaded {
+        let has_news = had_queues || self.has_reloaded || self.list_page.is_some();
+        if self.unsent.is_empty() && queues.is_empty() && !has_news {
             return;
         }
         self.seq += 1;
+
+        // The worker list goes last, because a gateway that does not know this kind of row stops reading there.
+        let mut list_bytes = Vec::new();
+        if let Some(page) = self.list_page.take() {
+            try_append(
+                &mut list_bytes,
+                &Row::Workers(page),
+                BATCH_BYTES_MAX - QUEUE_BYTES_MAX,
+            );
+        }
 
         let mut bytes = Vec::new();
         if std::mem::take(&mut self.has_reloaded) {
@@ -181,7 +198,7 @@ impl LocalResults {
         let mut sent_subjects = Vec::new();
         for (subject, counts) in self.unsent_by_priority() {
             let row = Row::Ended(subject.clone(), Box::new(counts.clone()));
-            if !try_append(&mut bytes, &row, BATCH_BYTES_MAX) {
+            if !try_append(&mut bytes, &row, BATCH_BYTES_MAX - list_bytes.len()) {
                 break;
             }
             sent_subjects.push(subject.clone());
@@ -189,6 +206,7 @@ impl LocalResults {
         for subject in sent_subjects {
             self.unsent.remove(&subject);
         }
+        bytes.append(&mut list_bytes);
 
         if self.batches.len() == BATCHES_MAX {
             self.batches.pop_front();

@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use super::errors::{Errors, FailureClass};
+use super::worker_lists::ListPage;
 
 /// Counters saturate at this value, so that adding several cannot overflow whatever a worker or a peer reports.
 const COUNT_MAX: u64 = 1 << 56;
@@ -36,6 +37,8 @@ pub(crate) enum Row {
     Queue(SmolStr, QueueView),
     /// The sending gateway has reloaded its settings.
     Reloaded,
+    /// A part of the sending gateway's worker list. Only a mesh with zones has such rows.
+    Workers(ListPage),
 }
 
 /// How many requests are currently queued for a pool.
@@ -187,6 +190,11 @@ counts! {
     shadow_selected_tokens,
     /// In shadow mode, the predicted cached tokens on the workers that Covey would have selected.
     shadow_covey_tokens,
+
+    /// Valid requests that a worker in another zone than the gateway's served.
+    // Omitting this counter keeps rows small in a mesh without zones. That works only for the last field.
+    #[serde(skip_serializing_if = "is_zero")]
+    remote,
 }
 
 impl Counts {
@@ -329,6 +337,10 @@ impl Histogram {
         }
         None
     }
+}
+
+const fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// Divides two counters. Returns `None` if the denominator is 0.

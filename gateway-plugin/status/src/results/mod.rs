@@ -7,8 +7,9 @@
 pub(crate) mod counts;
 pub(crate) mod errors;
 pub(crate) mod view;
+pub(crate) mod worker_lists;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use covey_mesh::input::sanitize_text;
 use serde::Deserialize as _;
@@ -16,6 +17,7 @@ use smol_str::SmolStr;
 
 use self::counts::{Counts, QueueView, Row, Subject};
 use self::view::ResultsView;
+use self::worker_lists::WorkerLists;
 use super::reports::Reporter;
 
 /// The window for a pool's request and failure rates. A short one makes an outage visible quickly.
@@ -84,6 +86,13 @@ pub(crate) struct Results {
     /// Keyed by pool and tenant name.
     pub(crate) tenants: BTreeMap<(SmolStr, SmolStr), Window>,
     pub(crate) workers: BTreeMap<SmolStr, Window>,
+    /// The requests that arrived at each zone's gateways, keyed by zone and pool.
+    zone_pools: BTreeMap<(SmolStr, SmolStr), Window>,
+    /// Each worker's attempts, keyed by its ID and the zone of the sending gateway. Empty unless `has_zones` is set.
+    worker_origins: BTreeMap<(SmolStr, Option<SmolStr>), Window>,
+    /// Whether any reporting gateway has a zone.
+    has_zones: bool,
+    pub(crate) worker_lists: WorkerLists,
     /// The requests that belong to no pool.
     unrouted: Window,
     /// The gateways whose batches in the latest update reported a reload.
@@ -97,6 +106,7 @@ pub(crate) struct Results {
 #[derive(Debug, Default)]
 struct LastBatch {
     seq: u64,
+    zone: Option<SmolStr>,
     /// When the gateway last had a fresh report.
     reported_ms: u64,
     /// The gateway's queue for each pool.
@@ -109,6 +119,7 @@ impl Results {
         debug_assert!(now_ms >= self.now_ms, "the clock must be monotonic");
         self.now_ms = now_ms;
         self.reloaded.clear();
+        self.has_zones = reporters.iter().any(|reporter| reporter.zone.is_some());
 
         for reporter in reporters {
             self.started_ms.get_or_insert(now_ms);
@@ -123,6 +134,10 @@ impl Results {
         self.tenants.retain(|_, window| window.expire(now_ms));
         self.workers.retain(|_, window| window.expire(now_ms));
         self.unrouted.expire(now_ms);
+        self.zone_pools.retain(|_, window| window.expire(now_ms));
+        self.worker_origins
+            .retain(|_, window| window.expire(now_ms));
+        self.worker_lists.expire(now_ms);
     }
 
     /// Adds the batches in a gateway's report that have not been counted yet.
@@ -143,24 +158,30 @@ impl Results {
         for batch in batches {
             if batch.seq > last.seq {
                 last.seq = batch.seq;
-                last.queues = self.read_batch(reporter.name, &batch.bytes);
+                last.queues = self.read_batch(reporter, &batch.bytes);
             }
         }
 
         last.reported_ms = self.now_ms;
+        last.zone = reporter.zone.map(SmolStr::from);
         self.gateways.insert(reporter.name.to_owned(), last);
     }
 
     /// Adds a batch's counts to the windows, and returns its queues by pool. Stops at the first undecodable row.
-    fn read_batch(&mut self, gateway: &str, bytes: &[u8]) -> BTreeMap<SmolStr, QueueView> {
+    fn read_batch(
+        &mut self,
+        reporter: &Reporter<'_>,
+        bytes: &[u8],
+    ) -> BTreeMap<SmolStr, QueueView> {
         let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
         decoder.set_max_depth(NESTING_MAX);
 
         let mut queues = BTreeMap::new();
         while let Ok(row) = Row::deserialize(&mut decoder) {
             match row {
-                Row::Ended(subject, counts) => self.add(&subject, &counts),
-                Row::Reloaded => self.reloaded.push(gateway.to_owned()),
+                Row::Ended(subject, counts) => self.add(&subject, reporter.zone, &counts),
+                Row::Reloaded => self.reloaded.push(reporter.name.to_owned()),
+                Row::Workers(page) => self.worker_lists.add_page(reporter, page, self.now_ms),
                 Row::Queue(pool, queue) => {
                     queues.insert(pool, queue);
                 }
@@ -169,14 +190,19 @@ impl Results {
         queues
     }
 
-    /// Adds counts to a subject's window. All strings come from a peer, so they are truncated and sanitized.
-    fn add(&mut self, subject: &Subject, counts: &Counts) {
+    /// Adds counts from a gateway in `zone` to a subject's windows. The subject's names come from a peer, so they are
+    /// truncated and sanitized.
+    fn add(&mut self, subject: &Subject, zone: Option<&str>, counts: &Counts) {
         let step_start_ms = self.now_ms - self.now_ms % STEP_MS;
 
         match subject {
             Subject::Pool(name) => {
                 let fits = self.pools.len() < POOLS_MAX || self.pools.contains_key(name);
                 let name = sanitize_text(if fits { name } else { OTHER_POOLS });
+                if let Some(zone) = zone {
+                    let key = (zone.into(), name.clone());
+                    add_bounded(&mut self.zone_pools, key, self.now_ms, counts);
+                }
                 add_bounded(&mut self.pools, name, self.now_ms, counts);
             }
             Subject::Tenant(pool, name) => {
@@ -185,7 +211,12 @@ impl Results {
             }
             Subject::Unrouted => self.unrouted.add(self.now_ms, counts),
             Subject::Worker(id) => {
-                add_bounded(&mut self.workers, sanitize_text(id), step_start_ms, counts)
+                let id = sanitize_text(id);
+                if self.has_zones {
+                    let key = (id.clone(), zone.map(SmolStr::from));
+                    add_bounded(&mut self.worker_origins, key, step_start_ms, counts);
+                }
+                add_bounded(&mut self.workers, id, step_start_ms, counts);
             }
         }
     }
@@ -196,6 +227,44 @@ impl Results {
             .values()
             .filter_map(|last| last.queues.get(pool).copied())
             .fold(QueueView::default(), QueueView::saturating_add)
+    }
+
+    /// Returns the zones that have a reporting gateway.
+    pub(crate) fn reporting_zones(&self) -> BTreeSet<&str> {
+        self.gateways
+            .values()
+            .filter_map(|last| last.zone.as_deref())
+            .collect()
+    }
+
+    /// Returns how many requests for a pool are queued in a zone's gateways.
+    pub(crate) fn queued_in_zone(&self, zone: &str, pool: &str) -> u32 {
+        self.gateways
+            .values()
+            .filter(|last| last.zone.as_deref() == Some(zone))
+            .filter_map(|last| last.queues.get(pool))
+            .fold(0, |sum, queue| sum.saturating_add(queue.queued_at_gateways))
+    }
+
+    /// Sums the last minute's requests at a zone's gateways for one pool, or for all pools if `pool` is `None`.
+    pub(crate) fn minute_in_zone(&self, zone: &str, pool: Option<&str>) -> Counts {
+        let windows = self
+            .zone_pools
+            .range((zone.into(), SmolStr::default())..)
+            .take_while(|((window_zone, _), _)| window_zone == zone)
+            .filter(|((_, name), _)| pool.is_none_or(|pool| pool == name));
+        Counts::sum(windows.map(|(_, window)| &window.minute))
+    }
+
+    /// Returns a worker's attempts in the last minute, by the zone of the gateways that sent them.
+    pub(crate) fn origins_of<'a>(
+        &'a self,
+        worker: &'a SmolStr,
+    ) -> impl Iterator<Item = (Option<&'a str>, &'a Counts)> {
+        self.worker_origins
+            .range((worker.clone(), None)..)
+            .take_while(move |((id, _), _)| id == worker)
+            .map(|((_, zone), window)| (zone.as_deref(), &window.minute))
     }
 
     /// Returns the name and window of each tenant that uses a pool.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use covey_crdt::id::ZoneName;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use super::*;
@@ -52,6 +53,35 @@ fn aborts(net: &Net, nth: usize) -> usize {
     net.count(nth, |event| {
         matches!(event, MeshEvent::RepairAborted { .. })
     })
+}
+
+#[test]
+fn a_new_gateway_bootstraps_from_its_own_zone() {
+    const ZONES: [&str; 4] = ["a", "b", "c", "d"];
+    let in_zone = |name: &str, zone: &str| NodeConfig {
+        zone: ZoneName::new(zone).ok(),
+        ..config(name)
+    };
+
+    for (donor, zone) in ZONES.into_iter().enumerate() {
+        let mut net = Net::new(&[]);
+        for zone in ZONES {
+            net.add(in_zone(zone, zone), Sizes::default());
+        }
+        net.run(3_200);
+
+        let joined = net.add(in_zone("new", zone), Sizes::default());
+        (0..ZONES.len()).for_each(|nth| net.link(nth, joined));
+        net.run(1_000);
+
+        let first_donor = net.mesh_events[joined].iter().find_map(|event| {
+            let MeshEvent::RepairStarted { donor, .. } = event else {
+                return None;
+            };
+            Some(*donor)
+        });
+        assert_eq!(first_donor, Some(net.replica_id(donor)), "{zone}");
+    }
 }
 
 #[test]

@@ -74,6 +74,28 @@ fn roles_follow_gateways_that_stop_and_start_listing_a_worker() {
 }
 
 #[test]
+fn the_gateways_in_a_workers_zone_own_its_feed_as_far_as_there_are_any() {
+    let mut net = mesh();
+    (0..4).for_each(|nth| net.list_with_events(nth, worker(), true));
+
+    for in_zone in [&[0, 1][..], &[2, 3], &[1], &[2]] {
+        for nth in 0..4 {
+            let remote = Local::Remote {
+                worker: worker(),
+                is_remote: !in_zone.contains(&nth),
+            };
+            net.input(nth, Input::Local(remote));
+        }
+        net.run(FOLLOW_MS);
+
+        let owners = owners(&net);
+        assert_eq!(owners.len(), 2);
+        assert!(in_zone.contains(&owners[0]), "{in_zone:?}: {owners:?}");
+        assert!(in_zone.iter().all(|nth| owners.contains(nth)));
+    }
+}
+
+#[test]
 fn a_gateway_without_the_event_endpoint_of_a_worker_does_not_own_its_feed() {
     let mut net = mesh();
     (0..4).for_each(|nth| net.list_with_events(nth, worker(), true));

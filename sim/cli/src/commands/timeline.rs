@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 
 use covey_simulator::check::trace::node_name;
-use covey_simulator::scenario::{Cut, Defect, Fault, PathFault, Plan};
+use covey_simulator::scenario::{Cut, Defect, Fault, PathFault, Plan, Zone};
 
 use crate::report::time;
 
@@ -74,6 +74,7 @@ fn describe_conditions(plan: &Plan) -> Vec<String> {
         delays += "; connections break at random";
     }
     let mut conditions = vec![delays];
+    conditions.extend(plan.zones().iter().map(|zone| describe_zone(plan, zone)));
 
     if plan.feeds.is_some() {
         conditions.push("The gateways subscribe to the engines' KV events".to_owned());
@@ -109,6 +110,27 @@ fn describe_conditions(plan: &Plan) -> Vec<String> {
         ));
     }
     conditions
+}
+
+/// Names a zone's gateways and workers, and the zones that it lists.
+fn describe_zone(plan: &Plan, zone: &Zone) -> String {
+    let mut text = format!("Zone {} has {}", zone.name, zone.gateways);
+
+    let mut first = 0;
+    for group in plan.groups() {
+        if group.zone.as_ref() == Some(&zone.name) {
+            let _ = write!(text, ", w{first}");
+            if group.workers > 1 {
+                let _ = write!(text, "..{}", first + group.workers - 1);
+            }
+        }
+        first += group.workers;
+    }
+
+    if let Some(names) = &zone.lists {
+        let _ = write!(text, ", and lists only the workers in {}", names.join(", "));
+    }
+    text
 }
 
 /// Describes a permanent defect, as a phrase that follows the gateway's name.

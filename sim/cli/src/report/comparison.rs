@@ -13,7 +13,7 @@ use super::chart::{Axis, Chart, ChartSection, Line};
 use super::checks::{describe_activity, describe_checks, describe_trace};
 use super::format::{byte_rate, count, or_dash, percent, time};
 use super::table::{METRICS, Metric, Row, Table, metrics_row};
-use super::{Report, autoscaling, mesh, mesh_charts, scenario, tasks};
+use super::{Report, autoscaling, mesh, mesh_charts, scenario, tasks, zones};
 
 /// The conclusion mentions throughput only if it differs between methods by more than this factor.
 const NOTABLE_THROUGHPUT_RATIO: f64 = 1.25;
@@ -88,6 +88,7 @@ fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
     conclusion.extend(describe_slo_misses(scenario, first));
     conclusion.extend(describe_key_metrics(first, &methods[1..]));
     conclusion.extend(describe_main_miss_cause(first));
+    conclusion.extend(zones::describe(first));
     conclusion.extend(autoscaling::describe(first));
     conclusion.extend(scenario::steady_state_warnings(scenario, &methods));
     conclusion.extend(describe_fault_impact(first));
@@ -320,7 +321,7 @@ fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
 }
 
 /// Builds the results table, with a section for each period and workload. If the fleet has several worker groups, a
-/// second table shows their utilization.
+/// second table shows their utilization. With zones, a third shows the spillover.
 pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Table> {
     let has_faults = !scenario.faults.is_empty();
     let mut table = Table::with_metrics(has_faults.then_some("in sync"));
@@ -359,6 +360,7 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
     [table, groups_table]
         .into_iter()
         .filter(Table::has_several_value_columns)
+        .chain(zones::table(&[("whole run".to_owned(), methods.to_vec())]))
         .collect()
 }
 

@@ -14,6 +14,7 @@ mod sizing;
 mod sweep;
 mod table;
 mod tasks;
+mod zones;
 
 use minijinja::{Environment, Value};
 use serde::Serialize;

@@ -22,6 +22,15 @@ pub(super) fn describe_fleet(scenario: &Scenario) -> String {
         );
     }
 
+    if let Some(serving) = &scenario.plan.serving
+        && !serving.zones.is_empty()
+    {
+        workers += &format!(" in {}", pluralize(serving.zones.len(), "zone"));
+        if serving.ignores_zones {
+            workers += " that the gateways ignore";
+        }
+    }
+
     format!("{gateways}, {workers}, {}", describe_traffic(scenario))
 }
 

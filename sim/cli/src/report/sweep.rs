@@ -151,6 +151,7 @@ fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
     let mut groups_table = Table::new([]);
     let mut conclusion = vec![describe_slo_outcome(points)];
     let mut warnings = Vec::new();
+    let mut labeled_methods = Vec::new();
 
     for point in points {
         let label = point.label();
@@ -169,6 +170,7 @@ fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
         for sentence in scenario::steady_state_warnings(&point.scenario, &methods) {
             warnings.push(format!("{label}: {sentence}"));
         }
+        labeled_methods.push((label, methods));
     }
     conclusion.extend(warnings);
 
@@ -204,6 +206,7 @@ fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
         tables: [results_table, groups_table]
             .into_iter()
             .filter(Table::has_several_value_columns)
+            .chain(super::zones::table(&labeled_methods))
             .chain(autoscaling::table(&comparisons))
             .chain(tasks::tables(&first.scenario, &comparisons))
             .collect(),

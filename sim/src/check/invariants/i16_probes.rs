@@ -31,6 +31,8 @@ pub(crate) struct Truth {
     pub(crate) reachable_since_us: u64,
     /// The longest time that a probe takes.
     pub(crate) round_trip_us: u64,
+    /// The longest time until the gateway learns that a connection was refused. It is 0 within a zone.
+    pub(crate) refusal_delay_us: u64,
 }
 
 /// What a gateway believes about a worker.
@@ -102,20 +104,20 @@ impl View {
                 .saturating_sub(PROBES_MAX * truth.round_trip_us)
         };
 
-        let symptom =
-            if self.has_gone_down && !truth.is_down && reachable_for_us > CHECK_INTERVAL_US {
-                "was marked as down although it is reachable"
-            } else if wrong_for_us(self.health_correct_at_us) > HEALTH_US_MAX {
-                if truth.is_down {
-                    "died, but the gateway did not detect it in time"
-                } else {
-                    "returned, but the gateway did not detect it in time"
-                }
-            } else if wrong_for_us(self.boot_id_correct_at_us) > BOOT_ID_US_MAX {
-                "restarted, but the gateway did not detect it in time"
+        let may_have_failed = reachable_for_us <= CHECK_INTERVAL_US + truth.refusal_delay_us;
+        let symptom = if self.has_gone_down && !truth.is_down && !may_have_failed {
+            "was marked as down although it is reachable"
+        } else if wrong_for_us(self.health_correct_at_us) > HEALTH_US_MAX {
+            if truth.is_down {
+                "died, but the gateway did not detect it in time"
             } else {
-                return None;
-            };
+                "returned, but the gateway did not detect it in time"
+            }
+        } else if wrong_for_us(self.boot_id_correct_at_us) > BOOT_ID_US_MAX {
+            "restarted, but the gateway did not detect it in time"
+        } else {
+            return None;
+        };
         Some(Violation::new(
             "I16",
             format!("{name}: w{worker} {symptom}"),

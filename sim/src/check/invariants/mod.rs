@@ -20,6 +20,7 @@ pub(crate) mod i18_reservations;
 pub(crate) mod i19_local_faults;
 mod i1_equal_vectors_equal_state;
 mod i20_rejections;
+pub(crate) mod i21_zones;
 mod i2_bounds;
 mod i2_top_k;
 mod i3_prefix_closed;

@@ -94,6 +94,7 @@ impl Shrinker<'_> {
     fn run_passes(&mut self) -> bool {
         let before = self.best.clone();
 
+        sizes::remove_zones(self);
         sizes::reduce_nodes(self);
         sizes::reduce_workers(self);
         sizes::reduce_duration(self);

@@ -1,4 +1,4 @@
-//! Shrinking passes that remove gateways, workers and faults from a failing plan, and shorten it.
+//! Shrinking passes that remove zones, gateways, workers and faults from a failing plan, and shorten it.
 //!
 //! A plan's *events* are its scheduled faults. The shrinker keeps a candidate plan only if it still fails.
 
@@ -6,10 +6,42 @@ use std::collections::BTreeSet;
 
 use super::Shrinker;
 use super::numbers::to_json;
-use crate::scenario::{Event, Fault, Plan};
+use crate::scenario::{Event, Fault, Plan, Serving};
 
 /// The smallest mesh that still replicates anything.
 const NODES_MIN: u64 = 2;
+
+/// Tries to remove all zones.
+pub(super) fn remove_zones(shrinker: &mut Shrinker<'_>) {
+    let mut plan = shrinker.best.clone();
+    if let Some(serving) = &mut plan.serving {
+        truncate_zones(serving, 0);
+    }
+    shrinker.try_plan("zones", plan);
+}
+
+/// Limits the zones to the first `nodes` gateways. The workers and clients of a zone that loses all its gateways move to
+/// the last remaining zone, if there is one.
+fn truncate_zones(serving: &mut Serving, nodes: usize) {
+    let zones = &mut serving.zones;
+    zones.retain(|zone| usize::from(zone.gateways.first) < nodes);
+    let names: Vec<String> = zones.iter().map(|zone| zone.name.clone()).collect();
+
+    for zone in zones {
+        zone.gateways.last = zone.gateways.last.min(nodes as u16 - 1);
+        if let Some(listed) = &mut zone.lists {
+            listed.retain(|name| names.contains(name));
+        }
+    }
+
+    let of_groups = serving.groups.iter_mut().map(|group| &mut group.zone);
+    let clients = serving.workload.clients_mut();
+    for zone in of_groups.chain(clients.into_iter().map(|client| &mut client.zone)) {
+        if zone.as_ref().is_some_and(|name| !names.contains(name)) {
+            *zone = names.last().cloned();
+        }
+    }
+}
 
 /// Removes as many of the highest-numbered gateways as possible.
 pub(super) fn reduce_nodes(shrinker: &mut Shrinker<'_>) {
@@ -103,6 +135,9 @@ fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
     plan.slow.retain(|slow| slow.node < nodes);
     if let Some(queues) = &mut plan.network.queues {
         queues.nodes.retain(|node| *node < nodes);
+    }
+    if let Some(serving) = &mut plan.serving {
+        truncate_zones(serving, nodes);
     }
 
     for event in &mut plan.events {

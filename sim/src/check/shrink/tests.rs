@@ -162,3 +162,26 @@ fn clients_and_outages_are_reduced_and_engines_get_their_defaults() {
         }
     );
 }
+
+#[test]
+fn zones_shrink_with_the_gateways_and_remain_only_if_the_failure_needs_them() {
+    let plan = (900..1_000)
+        .map(Plan::from_seed)
+        .find(|plan| plan.zones().len() == 3 && plan.nodes > 3)
+        .expect("a seed with three zones");
+    let shrink_while = |fails: fn(&Plan) -> bool| {
+        let mut run = |plan: &Plan| Outcome {
+            violations: Vec::from_iter(fails(plan).then(|| Violation::new("I21", String::new()))),
+            ..Outcome::default()
+        };
+        let shrunk = shrink_by(&plan, 300, &mut run, &mut |_| {});
+        shrunk.expect("a violation").plan
+    };
+
+    let with_zones = shrink_while(|plan| !plan.zones().is_empty());
+    assert_eq!(with_zones.nodes, 2);
+    assert!((1..=2).contains(&with_zones.zones().len()));
+
+    let without_zones = shrink_while(|plan| plan.serving.is_some());
+    assert_eq!(without_zones.zones(), []);
+}

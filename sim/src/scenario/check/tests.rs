@@ -229,7 +229,7 @@ fn a_late_event_and_a_broken_majority_are_rejected() {
 
 #[test]
 fn every_drawn_plan_is_valid_and_survives_json() {
-    for seed in 0..500 {
+    for seed in (0..500).chain(900..1_000) {
         let plan = Plan::from_seed(seed);
         assert_eq!(plan.check(), Ok(()), "seed {seed}");
         let text = serde_json::to_string(&plan).expect("plain fields");

@@ -47,6 +47,7 @@ impl Plan {
             quiet_ms: 2_000,
             ..Self::default()
         };
+        plan.draw_zoned_fleet_size();
         plan.network.delay_ms = random.log_uniform_int(1, 10);
 
         let engine = EnginePlan {
@@ -73,26 +74,30 @@ impl Plan {
             worker_delay_ms: plan.draw_worker_delay_ms(),
             has_local_clocks: true,
             autoscaler: None,
+            zones: Vec::new(),
+            ignores_zones: false,
         });
 
-        if seed % 24 == 11 {
-            return plan.with_competing_tenants();
+        let healed_at_ms = plan.faults_ms - HEALED_MS;
+        if seed % 24 == 11 || (Self::is_zoned_seed(seed) && seed % 6 == 1) {
+            return plan.with_competing_tenants(healed_at_ms);
         }
 
         if random.chance(0.4) {
             plan.draw_clocks();
         }
-        let healed_at_ms = plan.faults_ms - HEALED_MS;
         plan.draw_path_faults(healed_at_ms);
         plan.draw_gateway_interruptions(healed_at_ms);
         plan.draw_missing_start_times();
+        plan.draw_worker_zones(healed_at_ms);
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan
     }
 
-    /// Replaces the traffic by tenants with different weights that stay backlogged, and often adds clock faults.
-    fn with_competing_tenants(mut self) -> Self {
+    /// Replaces the traffic by tenants with different weights that stay backlogged, and often adds clock faults. Any
+    /// faults of a zone end by `healed_at_ms`.
+    fn with_competing_tenants(mut self, healed_at_ms: u64) -> Self {
         let mut random = self.random_stream("competing tenants");
         self.faults_ms = random.between(70_000, 90_000);
         let serving = self
@@ -127,6 +132,7 @@ impl Plan {
         if random.chance(0.7) {
             self.draw_clocks();
         }
+        self.draw_worker_zones(healed_at_ms);
         self.events.sort_by_key(|event| event.at_ms);
         self
     }

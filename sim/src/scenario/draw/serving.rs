@@ -20,6 +20,7 @@ impl Plan {
         let mut random = self.random_stream("serving");
         self.nodes = self.nodes.min(5);
         self.workers = random.log_uniform_int(1, 6) as usize;
+        self.draw_zoned_fleet_size();
         self.capacity_tokens = random.log_uniform_int(64, 800);
         // Allow enough time for queueing to start, which takes three reports that an engine is full.
         self.faults_ms = random.between(6_000, 12_000);
@@ -65,6 +66,8 @@ impl Plan {
             worker_delay_ms: 0,
             has_local_clocks: true,
             autoscaler: None,
+            zones: Vec::new(),
+            ignores_zones: false,
             tuning,
             gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
             queue_timeout_ms: None,

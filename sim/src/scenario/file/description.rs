@@ -10,7 +10,6 @@ use covey_mesh::limits::GATEWAYS_MAX;
 use super::error::{FileError, KeyError, in_range};
 use super::expect::RunMode;
 use super::keys::Keys;
-use super::network::Zone;
 use super::origin::Origin;
 use super::quantity::Time;
 use super::schedule::Schedule;
@@ -20,7 +19,7 @@ use super::{
     EngineProfile, Overrides, START_MS, Scenario, advanced, autoscaler, decode, groups, network,
 };
 use crate::compare::Method;
-use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup};
+use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup, Zone};
 use crate::workload::{Arrivals, Source, Traffic};
 use crate::world::Checks;
 
@@ -74,6 +73,7 @@ impl Description {
         check_methods(&keys).map_err(locate)?;
         autoscaler::check(&keys).map_err(locate)?;
         check_protocol_test(&keys, overrides).map_err(locate)?;
+        check_zone_keys(&keys).map_err(locate)?;
         if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
             let problem = "--trace replays requests at their recorded times; set `workload.speed` or `workload.clients`";
             return Err(locate(KeyError::new("workload.sessions", problem)));
@@ -84,6 +84,7 @@ impl Description {
         let folder = path.parent().unwrap_or(Path::new(""));
         let context = Context {
             groups: &sizes,
+            zones: &keys.zone,
             folder,
             trace: overrides.trace,
             progress: overrides.progress,
@@ -229,7 +230,7 @@ impl Description {
             ..gateway_plan(keys, fleet.zones)?
         };
         if !keys.protocol_test {
-            plan.serving = Some(self.serving(group_sizes, workloads, schedule.runs_to_end));
+            plan.serving = Some(self.serving(fleet, workloads, schedule.runs_to_end));
         } else {
             // The gateways generate operations themselves. At this rate, a few hundred occur during each fault, and
             // checking a virtual minute takes about a second.
@@ -243,6 +244,7 @@ impl Description {
                 .map_err(|error| error.under("autoscaler"))?;
         }
 
+        keys.expect.check_zones(has_worker_zones(keys))?;
         let seeds = self.seed_count()?;
         let mut scenario = Scenario {
             plan: advanced::apply(plan, &keys.advanced)?,
@@ -312,17 +314,19 @@ impl Description {
     }
 
     /// Builds the part of the plan that describes clients, engines and routing. The plan uses the first method.
-    fn serving(
-        &self,
-        group_sizes: &[usize],
-        workloads: Vec<Traffic>,
-        runs_to_end: bool,
-    ) -> Serving {
+    fn serving(&self, fleet: FleetSize<'_>, workloads: Vec<Traffic>, runs_to_end: bool) -> Serving {
         // Only list explicit `[[group]]` tables. Without any, all workers use `engine`.
         let mut groups = self.groups[..self.keys.group.len()].to_vec();
-        for (group, size) in groups.iter_mut().zip(group_sizes) {
+        for (group, size) in groups.iter_mut().zip(fleet.group_sizes) {
             group.workers = *size;
         }
+
+        // Zones that contain only gateways affect nothing but the mesh's network.
+        let is_zone_used = has_worker_zones(&self.keys)
+            || workloads
+                .iter()
+                .any(|workload| workload.client.zone.is_some());
+        let zones = if is_zone_used { fleet.zones } else { &[] };
 
         Serving {
             workload: Source::Traffic(workloads),
@@ -339,6 +343,8 @@ impl Description {
             worker_delay_ms: 0,
             has_local_clocks: false,
             autoscaler: None,
+            zones: zones.to_vec(),
+            ignores_zones: self.keys.ignore_zones,
         }
     }
 }
@@ -413,6 +419,26 @@ fn check_protocol_test(keys: &Keys, overrides: Overrides<'_>) -> Result<(), KeyE
         return Err(KeyError::new("protocol_test", problem));
     }
     Ok(())
+}
+
+fn has_worker_zones(keys: &Keys) -> bool {
+    keys.group.iter().any(|group| group.zone.is_some())
+}
+
+/// Rejects the keys that have no effect unless workers are in zones.
+fn check_zone_keys(keys: &Keys) -> Result<(), KeyError> {
+    if has_worker_zones(keys) {
+        return Ok(());
+    }
+
+    let problem = "no worker is in a zone; set `zone` in the [[group]] tables, or remove this key";
+    if keys.ignore_zones {
+        return Err(KeyError::new("ignore_zones", problem));
+    }
+    match keys.zone.iter().position(|zone| zone.lists.is_some()) {
+        Some(index) => Err(KeyError::new(&format!("zone[{index}].lists"), problem)),
+        None => Ok(()),
+    }
 }
 
 const fn run_mode(keys: &Keys) -> RunMode {

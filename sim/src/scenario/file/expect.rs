@@ -70,6 +70,8 @@ pub(super) struct ExpectKeys {
     tpot: Option<Value>,
     /// The busiest worker's request count divided by the mean: `"<= 1.2"`.
     balance: Option<Value>,
+    /// Requests that a worker outside their client's [zone](#zones) served, including follow-ups: `"< 2%"`.
+    spillover: Option<Value>,
     /// Longest time for a starting gateway to become ready: `"<= 3s"`.
     ready: Option<Value>,
     /// Median [propagation delay](simulator.md#the-mesh) between gateways, including the network: `"<= 15ms"`.
@@ -129,6 +131,17 @@ impl ExpectKeys {
             return reject("invariants", "this key requires `check = true`");
         }
         Ok(Checks::Off)
+    }
+
+    /// Rejects an expectation about zones if no worker is in one.
+    pub(super) fn check_zones(&self, has_worker_zones: bool) -> Result<(), KeyError> {
+        let mut tables = self.by_workload.values().chain([self]);
+        if has_worker_zones || tables.all(|table| table.spillover.is_none()) {
+            return Ok(());
+        }
+
+        let problem = "`spillover` needs workers in zones; set `zone` in the [[group]] tables";
+        Err(KeyError::new("expect", problem))
     }
 
     /// Parses all conditions. `load_scale` is the fraction of the configured load that actually runs.
@@ -244,6 +257,7 @@ impl ExpectKeys {
             ("throughput", Metric::Throughput, &self.throughput),
             ("tpot", Metric::Tpot, &self.tpot),
             ("balance", Metric::Balance, &self.balance),
+            ("spillover", Metric::Spillover, &self.spillover),
             ("ready", Metric::Mesh(Ready), &self.ready),
             (
                 "propagation_p50",
@@ -309,6 +323,8 @@ pub enum Metric {
     Tpot,
     /// The busiest worker's request count divided by the mean.
     Balance,
+    /// The fraction of requests that were served outside their client's zone.
+    Spillover,
     /// A metric of the mesh rather than of requests.
     Mesh(MeshMetric),
 }
@@ -365,6 +381,7 @@ impl Metric {
             Self::Mesh(MeshMetric::Traffic) => {
                 (&[Unit::BytesPerSecond], "\"<= 100kB/s\" or \"<= 1Mbit/s\"")
             }
+            Self::Spillover => (&[Unit::Fraction], "\"< 2%\""),
             Self::Balance => (&[Unit::Number], "\"<= 1.2\""),
             Self::Mesh(MeshMetric::Losses) => (&[Unit::Number], "\"== 0\""),
         }

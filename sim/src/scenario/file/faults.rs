@@ -123,6 +123,8 @@ struct ScheduledFault {
     name: String,
     kind: Kind,
     targets: Targets,
+    /// The workers that a `kill` stops together with the gateways of their zones.
+    zone_workers: Option<Targets>,
     /// The paths that a network fault affects.
     links: Vec<Cut>,
     path: PathKeys,
@@ -182,6 +184,7 @@ impl ScheduledFault {
             name,
             kind,
             targets,
+            zone_workers: (kind == Kind::Kill).then(|| Targets::zone_workers(value, fleet)),
             links,
             path,
             during_ms: start_ms..start_ms,
@@ -217,11 +220,16 @@ impl ScheduledFault {
             _ => return false,
         };
 
-        let shares_workers = other.targets.role == Role::Worker
-            && !self.targets.numbers.is_disjoint(&other.targets.numbers);
+        let shares_workers = other.all_targets().any(|targets| {
+            targets.role == Role::Worker && !self.targets.numbers.is_disjoint(&targets.numbers)
+        });
         let overlaps = other.during_ms.start < out_of_service_ms.end
             && out_of_service_ms.start < other.during_ms.end;
         shares_workers && overlaps
+    }
+
+    fn all_targets(&self) -> impl Iterator<Item = &Targets> {
+        std::iter::once(&self.targets).chain(&self.zone_workers)
     }
 
     /// Returns how long the fault lasts if its table does not set `for`.
@@ -270,7 +278,13 @@ impl ScheduledFault {
 
     /// Records when the fault keeps each target down. Returns the stopped processes, if the fault stops any.
     fn add_outages(&self, outages: &mut Outages) -> Vec<Process> {
-        for (position, number) in self.targets.numbers.iter().enumerate() {
+        self.all_targets()
+            .flat_map(|targets| self.add_outages_of(targets, outages))
+            .collect()
+    }
+
+    fn add_outages_of(&self, targets: &Targets, outages: &mut Outages) -> Vec<Process> {
+        for (position, number) in targets.numbers.iter().enumerate() {
             let during_ms = match self.kind {
                 Kind::Restart => self.restart_window_ms(position),
                 Kind::Kill => self.during_ms.clone(),
@@ -293,9 +307,9 @@ impl ScheduledFault {
                 during_ms,
                 is_graceful: self.kind == Kind::Restart,
             };
-            outages.add(self.targets.role, *number, outage);
+            outages.add(targets.role, *number, outage);
         }
-        self.targets.processes()
+        targets.processes()
     }
 
     /// Returns the events that start and end the fault. Process stops and restarts are left to [`Self::add_outages`],

@@ -12,6 +12,7 @@ use super::engine_profile::EngineProfile;
 use super::engines::{self, EngineTable};
 use super::error::{KeyError, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
+use super::network::check_known_zone;
 use super::quantity::Time;
 use crate::scenario::{CachePlan, EnginePlan, WorkerGroup, WorkerRole};
 use crate::workload::MODEL;
@@ -23,9 +24,10 @@ const DEFAULT_WORKERS: usize = 12;
 /// limit.
 const FLEET_CACHE_TOKENS_MAX: u64 = 8_000_000_000;
 
-/// A group's model and worker count.
+/// A group's model, zone and worker count.
 pub(super) struct GroupSize<'a> {
     pub(super) model: &'a str,
+    pub(super) zone: Option<&'a str>,
     pub(super) workers: usize,
 }
 
@@ -37,6 +39,7 @@ pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
     if keys.group.is_empty() {
         return Ok(vec![GroupSize {
             model: MODEL,
+            zone: None,
             workers: keys.workers.unwrap_or(DEFAULT_WORKERS),
         }]);
     }
@@ -74,8 +77,11 @@ pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
             unsized_groups -= 1;
             portion
         });
-        let model = group.model.as_deref().unwrap_or(MODEL);
-        sizes.push(GroupSize { model, workers });
+        sizes.push(GroupSize {
+            model: group.model.as_deref().unwrap_or(MODEL),
+            zone: group.zone.as_deref(),
+            workers,
+        });
     }
     Ok(sizes)
 }
@@ -120,6 +126,9 @@ pub(super) fn build_groups(
     for (index, (group, size)) in keys.group.iter().zip(sizes).enumerate() {
         let in_table = |error: KeyError| error.under(&format!("group[{index}]"));
         ModelName::new(size.model).map_err(|error| in_table(KeyError::new("model", error)))?;
+        if let Some(zone) = size.zone {
+            check_known_zone(zone, &keys.zone).map_err(|error| in_table(error.under("zone")))?;
+        }
         let (fleet, profile) = with_engine(&keys.engine, &group.engine).map_err(in_table)?;
 
         groups.push(WorkerGroup {
@@ -127,6 +136,7 @@ pub(super) fn build_groups(
             workers: size.workers,
             model: size.model.to_owned(),
             role: group.role,
+            zone: group.zone.clone(),
             ..fleet
         });
         profiles.push(profile);
@@ -141,8 +151,15 @@ pub(super) fn build_groups(
 fn resolve_roles(groups: &mut [WorkerGroup]) -> Result<(), KeyError> {
     for (index, group) in groups.iter().enumerate() {
         let is_prefill = group.role == WorkerRole::Prefill && group.workers > 0;
-        if is_prefill && !has_workers(groups, &group.model, WorkerRole::Decode) {
-            let problem = "prefill workers need decode workers; add a group for the same model with role = \"decode\"";
+        if is_prefill && !groups.iter().any(|other| decodes_for(other, group)) {
+            let place = if group.zone.is_some() {
+                " and zone"
+            } else {
+                ""
+            };
+            let problem = format!(
+                "prefill workers need decode workers; add a group for the same model{place} with role = \"decode\""
+            );
             return Err(KeyError::new(&format!("group[{index}].role"), problem));
         }
     }
@@ -153,6 +170,12 @@ fn resolve_roles(groups: &mut [WorkerGroup]) -> Result<(), KeyError> {
         }
     }
     Ok(())
+}
+
+/// Returns whether a group can take over the prompts that the group `prefill` has computed.
+fn decodes_for(group: &WorkerGroup, prefill: &WorkerGroup) -> bool {
+    let is_near = group.zone.is_none() || prefill.zone.is_none() || group.zone == prefill.zone;
+    group.role == WorkerRole::Decode && group.workers > 0 && group.model == prefill.model && is_near
 }
 
 fn has_workers(groups: &[WorkerGroup], model: &str, role: WorkerRole) -> bool {

@@ -62,8 +62,11 @@ pub(super) struct Keys {
     pub(super) autoscaler: Option<AutoscalerKeys>,
     /// The [network](#network) between gateways. Default: see below.
     pub(super) network: NetworkKeys,
-    /// The [zones](#zones) that the gateways are in.
+    /// The [zones](#zones) that gateways, workers and clients are in.
     pub(super) zone: Vec<ZoneKeys>,
+    /// Routes as one pool that ignores [zones](#zones): requests pay the delays, but the gateways are told no zones.
+    /// Default: `false`.
+    pub(super) ignore_zones: bool,
     /// The [SLO](#slo). Default: see below.
     pub(super) slo: SloKeys,
     /// A list of [faults](#faults).
@@ -103,6 +106,7 @@ impl Default for Keys {
             autoscaler: None,
             network: NetworkKeys::default(),
             zone: Vec::new(),
+            ignore_zones: false,
             slo: SloKeys::default(),
             fault: Vec::new(),
             expect: ExpectKeys::default(),
@@ -193,6 +197,9 @@ pub(super) struct WorkloadKeys {
     pub(super) weight: Option<f64>,
     /// Sends requests to only this many gateways, starting from `gw-0`. Default: all.
     pub(super) gateways: Option<usize>,
+    /// The clients' [zone](#zones). They use its gateways, and any other gateway only while none of those runs.
+    /// Default: the clients use all gateways.
+    pub(super) zone: Option<String>,
     /// Whether requests include a session ID. The stick-table and sticky methods need one, but most real agents do not
     /// send it. Default: `true`.
     pub(super) session_ids: Option<bool>,
@@ -334,6 +341,8 @@ pub(super) struct GroupKeys {
     /// themselves if it is shorter than 512 tokens, or if all prefill workers are down. In a pool with no prefill
     /// workers, they act as ordinary workers. Default: both.
     pub(super) role: WorkerRole,
+    /// The workers' [zone](#zones). Default: the workers are next to every gateway, and all gateways list them.
+    pub(super) zone: Option<String>,
     /// Engine overrides for this group, such as `engine.preset = "qwen3-32b-2xh100"`. Default: the top-level engine.
     pub(super) engine: Map<String, Value>,
 }
@@ -542,10 +551,13 @@ impl Default for NetworkKeys {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table: [[zone]]")]
 pub(super) struct ZoneKeys {
-    /// The name by which links and faults refer to the zone. Default: required.
+    /// The name by which groups, workloads, links and faults refer to the zone. Default: required.
     pub(super) name: String,
     /// Number of gateways in the zone. Default: an equal share of the remaining gateways.
     pub(super) gateways: Option<u16>,
+    /// The zones whose workers these gateways list, such as `["eu", "uk"]`. It must include the zone itself. The other
+    /// zones get no requests from here. Default: all zones.
+    pub(super) lists: Option<Vec<String>>,
 }
 
 /// The network between zones.
@@ -608,7 +620,7 @@ pub(super) struct FaultKeys {
     /// caches.
     pub(super) restart: Option<Value>,
     /// Kills these gateways or workers simultaneously, and restarts them when the fault ends. Workers lose their
-    /// caches, and gateways lose any unsaved state.
+    /// caches, and gateways lose any unsaved state. A zone's name kills both its gateways and its workers.
     pub(super) kill: Option<Value>,
     /// Suspends these gateways. Their in-flight requests wait, and new requests go to the other gateways.
     pub(super) pause: Option<Value>,

@@ -1,20 +1,15 @@
-//! Turns a scenario file's `[network]` and `[[zone]]` tables into the plan's network.
+//! Turns a scenario file's `[network]` and `[[zone]]` tables into the plan's network and zones.
 //!
 //! Gateways are numbered consecutively across zones, as workers are across groups.
 
+use covey_crdt::id::ZoneName;
+
 use super::error::{KeyError, in_range, suggest};
-use super::keys::{Keys, LinkKeys, NetworkKeys};
+use super::keys::{Keys, LinkKeys, NetworkKeys, ZoneKeys};
 use super::quantity::{Bandwidth, Fraction, Time};
-use crate::scenario::{Cut, MILLION, NetworkPlan, PathOverride, Span, WorkerGroup};
+use crate::scenario::{Cut, MILLION, NetworkPlan, PathOverride, Span, WorkerGroup, Zone};
 
 const DELAY_MS_MAX: u64 = 60_000;
-
-/// A named set of gateways.
-#[derive(Clone, Debug)]
-pub(super) struct Zone {
-    pub(super) name: String,
-    pub(super) gateways: Span,
-}
 
 /// The path properties that a table sets.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -94,6 +89,7 @@ pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, Ke
     for (index, zone) in keys.zone.iter().enumerate() {
         let in_table = |error: KeyError| error.under(&format!("zone[{index}]"));
         check_name(&zone.name, &zones, groups).map_err(in_table)?;
+        check_lists(zone, &keys.zone).map_err(in_table)?;
 
         let size = if let Some(size) = zone.gateways {
             in_range("gateways", size.into(), 1, keys.gateways).map_err(in_table)?
@@ -106,10 +102,46 @@ pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, Ke
         zones.push(Zone {
             name: zone.name.clone(),
             gateways: Span::new(first, first + size - 1),
+            lists: zone.lists.clone(),
         });
         first += size;
     }
     Ok(zones)
+}
+
+/// Checks the zones that a zone's gateways list.
+fn check_lists(zone: &ZoneKeys, zones: &[ZoneKeys]) -> Result<(), KeyError> {
+    let Some(names) = &zone.lists else {
+        return Ok(());
+    };
+    for name in names {
+        check_known_zone(name, zones).map_err(|error| error.under("lists"))?;
+    }
+
+    if !names.contains(&zone.name) {
+        let problem = format!(
+            "gateways always list the workers in their own zone; add \"{}\"",
+            zone.name
+        );
+        return Err(KeyError::new("lists", problem));
+    }
+    Ok(())
+}
+
+/// Checks that a group, a workload or a list refers to an existing zone.
+pub(super) fn check_known_zone(name: &str, zones: &[ZoneKeys]) -> Result<(), KeyError> {
+    let names: Vec<_> = zones.iter().map(|zone| zone.name.as_str()).collect();
+    if names.contains(&name) {
+        // The gateways are told this name, so it must also be valid in their settings.
+        return ZoneName::new(name).map(drop).map_err(KeyError::here);
+    }
+
+    let advice = if names.is_empty() {
+        "add a [[zone]] table with this `name`".to_owned()
+    } else {
+        suggest(name, &names)
+    };
+    Err(KeyError::here(format!("`{name}` is not a zone; {advice}")))
 }
 
 /// Checks that faults can refer to a zone by this name.

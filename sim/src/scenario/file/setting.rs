@@ -10,7 +10,7 @@ use super::error::child_path;
 use super::quantity::text_of;
 
 /// Keys whose value is a list. For any other key, a list of values is a sweep.
-const LIST_KEYS: [&str; 5] = ["compare", "fault", "group", "groups", "load"];
+const LIST_KEYS: [&str; 6] = ["compare", "fault", "group", "groups", "lists", "load"];
 
 /// A command-line override for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,9 +11,8 @@ use std::ops::Range;
 use serde_json::Value;
 
 use super::error::suggest;
-use super::network::Zone;
 use super::quantity::text_of;
-use crate::scenario::{Span, WorkerGroup};
+use crate::scenario::{Span, WorkerGroup, Zone};
 use crate::world::Process;
 
 /// The kind of process that a fault affects.
@@ -132,6 +131,22 @@ impl Targets {
             .filter(|targets| targets.role == Role::Worker)
             .flat_map(|targets| targets.numbers)
             .collect()
+    }
+
+    /// Returns the workers in all zones that a value names.
+    pub(super) fn zone_workers(value: &Value, fleet: FleetSize<'_>) -> Self {
+        let names = split_names(value);
+
+        let mut numbers = BTreeSet::new();
+        for (index, group) in fleet.groups.iter().enumerate() {
+            if group.zone.as_ref().is_some_and(|zone| names.contains(zone)) {
+                numbers.extend(fleet.first_worker(index)..fleet.first_worker(index + 1));
+            }
+        }
+        Self {
+            role: Role::Worker,
+            numbers,
+        }
     }
 
     /// Resolves one zone, group, wildcard or range to the gateways or workers in this run.

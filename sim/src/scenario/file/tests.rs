@@ -401,6 +401,7 @@ fn all_published_scenarios_are_valid() {
         "overload",
         "benchmarks",
         "benchmarks/capacity",
+        "zones",
     ] {
         let files = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("scenarios")
@@ -502,6 +503,15 @@ workers = 5 ; [[group]] ; workers = 4 => line 1: workers: the fleet has 5 worker
 [[group]] ; engine.slots = 0 => line 2: group[0].engine.slots: 0 is out of range
 engine.preset = "llama-8b-h100" => line 1: engine.preset: unknown preset `llama-8b-h100`; did you mean `llama-3.1-8b-h100`?
 group = [{ name = "zone-a" }] ; [[fault]] ; kill = "zone_a" => line 3: fault[0].kill: `zone_a` is not a gateway, worker, zone or group; did you mean `zone-a`?
+zone = [{ name = "west" }] ; [[group]] ; zone = "wets" => line 3: group[0].zone: `wets` is not a zone; did you mean `west`?
+[workload] ; zone = "eu" => line 2: workload.zone: `eu` is not a zone; add a [[zone]] table
+zone = [{ name = "eu" }] ; [workload] ; zone = "eu" ; gateways = 1 => line 4: workload.gateways: `zone` already selects
+group = [{ zone = "eu" }] ; [[zone]] ; name = "eu" ; lists = ["eu", "us"] => line 4: zone[0].lists: `us` is not a zone
+group = [{ zone = "eu" }] ; [[zone]] ; name = "eu" ; lists = [] => line 4: zone[0].lists: gateways always list the workers in their own zone
+[[zone]] ; name = "eu" ; lists = ["eu"] => line 3: zone[0].lists: no worker is in a zone
+ignore_zones = true => line 1: ignore_zones: no worker is in a zone
+expect.spillover = "< 2%" => line 1: expect: `spillover` needs workers in zones
+zone = [{ name = "a" }, { name = "b" }] ; group = [{ zone = "a", role = "prefill" }, { zone = "b", role = "decode" }] => line 2: group[0].role: prefill workers need decode workers; add a group for the same model and zone
 [[fault]] ; drain = "gw-1" => line 2: fault[0].drain: this fault is for workers
 [[fault]] ; kill = "w1" ; grace = "5s" => line 3: fault[0].grace: only `drain` or `update` accepts this key
 [[fault]] ; kill = "w1" ; [[fault]] ; add = "w1" => line 3: fault[1]: this fault conflicts with `kill w1`
@@ -531,7 +541,10 @@ fn an_error_names_the_line_the_key_and_the_nearest_match() {
 #[test]
 fn each_plan_is_the_same_after_it_was_written_and_read() {
     let presets = presets::SCENARIOS.iter().chain(presets::SMALL);
-    let plans = (0..200).chain([u64::MAX]).map(Plan::from_seed);
+    let plans = (0..200)
+        .chain(900..930)
+        .chain([u64::MAX])
+        .map(Plan::from_seed);
     for plan in plans.chain(presets.map(|preset| preset.scenario().plan)) {
         let text = to_toml(&plan, "two\nlines");
         let scenario = parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));

@@ -12,7 +12,8 @@ use super::decode::deserialize;
 use super::distribution::Domain;
 use super::error::{KeyError, TRACE_OPTION, in_range, suggest};
 use super::groups::GroupSize;
-use super::keys::WorkloadKeys;
+use super::keys::{WorkloadKeys, ZoneKeys};
+use super::network::check_known_zone;
 use super::quantity::{Time, text_of};
 use super::tasks::task_shape;
 use crate::workload::generate::{PAUSE_US_MAX, TOKENS_MAX};
@@ -34,6 +35,7 @@ pub(super) const SESSIONS_MAX: f64 = 20e6;
 pub(super) struct Context<'a> {
     /// Each worker group's model and size.
     pub(super) groups: &'a [GroupSize<'a>],
+    pub(super) zones: &'a [ZoneKeys],
     /// The directory against which trace paths are resolved.
     pub(super) folder: &'a Path,
     /// The `--trace` option, which replaces the first workload's sessions.
@@ -125,12 +127,7 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
     }
 
     let client = client_plan(keys, context)?;
-    let workers = context
-        .groups
-        .iter()
-        .filter(|group| group.model == client.model)
-        .map(|group| group.workers)
-        .sum();
+    let workers = workers_for(&client, context.groups);
     let context_limit = keys.max_context_tokens.unwrap_or(TOKENS_MAX);
 
     Ok(Traffic {
@@ -144,6 +141,20 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
         pause_us_max: keys.max_pause.map_or(PAUSE_US_MAX, |pause| pause.us),
         client,
     })
+}
+
+/// Returns how many workers serve a client's model in its zone, or in the whole fleet if its zone has none.
+fn workers_for(client: &ClientPlan, groups: &[GroupSize<'_>]) -> usize {
+    let mut in_fleet = 0;
+    let mut in_zone = 0;
+    for group in groups.iter().filter(|group| group.model == client.model) {
+        in_fleet += group.workers;
+        if client.zone.is_some() && group.zone == client.zone.as_deref() {
+            in_zone += group.workers;
+        }
+    }
+
+    if in_zone > 0 { in_zone } else { in_fleet }
 }
 
 /// Determines how sessions arrive: at a trace's recorded times, at a rate, or in a closed loop. The default rate is
@@ -231,6 +242,13 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
     if let Some(gateways) = keys.gateways {
         in_range("gateways", gateways, 1, 256)?;
     }
+    if let Some(zone) = &keys.zone {
+        check_known_zone(zone, context.zones).map_err(|error| error.under("zone"))?;
+        if keys.gateways.is_some() {
+            let problem = "`zone` already selects the gateways; remove one of the two keys";
+            return Err(KeyError::new("gateways", problem));
+        }
+    }
 
     // Drop one bit of the hash, so that the ID fits TOML's signed integers when the plan is saved.
     let tenant_id = keys
@@ -246,6 +264,7 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
         // The plan represents the default weight as `None`.
         weight: keys.weight.filter(|weight| *weight != 1.0),
         gateways: keys.gateways,
+        zone: keys.zone.clone(),
         has_session_ids: keys.session_ids.unwrap_or(true),
         streaming: keys.streaming.map_or(STREAMING, |fraction| fraction.0),
         omits_stream_usage: keys.stream_usage == Some(false),

@@ -32,7 +32,7 @@ impl World {
 
     /// Tells a node whether it can subscribe to a worker, which requires the worker to be in its configuration.
     pub(in crate::world) fn register_feed(&mut self, node: usize, worker: usize) {
-        let is_listed = self.engines[worker].is_listed_by(node);
+        let is_listed = self.lists(node, worker);
         let worker = self.worker_ids.get(worker);
         self.handle(
             node,
@@ -228,7 +228,8 @@ impl World {
             .or_default()
             .insert(node, subscriber);
 
-        let wait_us = feeds.delivery.between(CONNECT_US_MIN, CONNECT_US_MAX);
+        let wait_us = feeds.delivery.between(CONNECT_US_MIN, CONNECT_US_MAX)
+            + 2 * self.zone_delay_us(node, worker_index);
         self.signal_subscriber(self.now_us + wait_us, node, worker_index, Signal::Connected);
         self.start_reports(node, worker_index);
         self.take_subscriber_outputs(node, worker_index);

@@ -16,6 +16,8 @@ use crate::world::caches::{Cache, LaneBlock};
 
 /// The maximum time for a subscriber to notice that its engine restarted.
 const DISCONNECT_US_MAX: u64 = 20_000;
+/// How long TCP keepalive takes to close a dead subscription, with the settings of a real gateway.
+const KEEPALIVE_TIMEOUT_US: u64 = 11_000_000;
 /// The interval between the messages of a replay.
 const REPLAY_GAP_US: u64 = 50;
 
@@ -78,7 +80,7 @@ impl World {
     /// Sends a batch to a worker's connected subscribers, with random loss, duplication and delay.
     fn send_batch(&mut self, worker: usize, seq: u64, events: &[KvEvent]) {
         let id = self.worker_ids.get(worker);
-        let Some(feeds) = &mut self.feeds else { return };
+        let Some(feeds) = &self.feeds else { return };
         let process = feeds.processes[&id].len() as u64;
 
         let subscribers = feeds.subscribers.get(&worker).into_iter().flatten();
@@ -89,12 +91,14 @@ impl World {
 
         let mut deliveries = Vec::new();
         for node in subscribers {
+            let zone_reached_us = self.now_us + self.zone_delay_us(node, worker);
+            let Some(feeds) = &mut self.feeds else { return };
             if feeds.delivery.chance(feeds.plan.loss) {
                 continue;
             }
             let copies = 1 + u64::from(feeds.delivery.chance(feeds.plan.duplicate));
             for _ in 0..copies {
-                let at_us = feeds.arrival_us(self.now_us, node, worker);
+                let at_us = feeds.arrival_us(zone_reached_us, node, worker);
                 deliveries.push((node, at_us, Signal::Message(batch(seq, process, events))));
             }
         }
@@ -175,10 +179,22 @@ impl World {
         self.signal_subscriber(self.now_us + 1, node, worker, Signal::ConnectionLost);
     }
 
+    /// Handles the start or end of a cut between a gateway and a worker. The cut loses messages, so the subscription breaks
+    /// when TCP keepalive notices the cut, or else when it ends.
+    pub(in crate::world) fn interrupt_subscription(&mut self, node: usize, worker: usize) {
+        if self.is_cut_off(node, worker) {
+            let at_us = self.now_us + KEEPALIVE_TIMEOUT_US;
+            self.signal_subscriber(at_us, node, worker, Signal::ConnectionLost);
+        } else {
+            self.unsubscribe(node, worker);
+        }
+    }
+
     /// Serves replay request `request_id` by resending the buffered batches, starting at sequence number `from`.
     /// During the fault phase, the response may be lost or truncated.
     pub(super) fn replay(&mut self, node: usize, worker: usize, request_id: u64, from: u64) {
         let id = self.worker_ids.get(worker);
+        let round_trip_us = 2 * self.zone_delay_us(node, worker);
         let Some(feeds) = &mut self.feeds else { return };
         if !self.is_recovering && feeds.delivery.chance(feeds.plan.replay_lost) {
             return;
@@ -202,7 +218,7 @@ impl World {
             batches.truncate(keep);
         }
 
-        let mut at_us = self.now_us + 1_000 + feeds.delivery.below(100_000);
+        let mut at_us = self.now_us + round_trip_us + 1_000 + feeds.delivery.below(100_000);
         for batch in batches {
             at_us += REPLAY_GAP_US;
             self.signal_subscriber(

@@ -74,6 +74,7 @@ impl World {
         } = event;
         let mono = self.mono_time(node);
         let now_us = self.now_us;
+        let is_cut_off = self.is_cut_off(node, worker);
         let Some(subscriber) = self.subscriber_mut(node, worker) else {
             return;
         };
@@ -85,6 +86,10 @@ impl World {
         }
 
         match signal {
+            // No packets cross a cut between zones.
+            Signal::Connected if is_cut_off => self.reconnect(node, worker),
+            Signal::Message(_) | Signal::Replayed { .. } | Signal::ReplayEnded { .. }
+                if is_cut_off => {}
             Signal::Connected => {
                 subscriber.is_connected = true;
                 subscriber.last_us = 0;
@@ -134,10 +139,11 @@ impl World {
 
     /// Drops a subscriber's connection, and schedules a new one after a random delay.
     fn reconnect(&mut self, node: usize, worker: usize) {
+        let round_trip_us = 2 * self.zone_delay_us(node, worker);
         let Some(feeds) = &mut self.feeds else { return };
         feeds.connections += 1;
         let connection = feeds.connections;
-        let wait_us = feeds.delivery.between(RETRY_US_MIN, RETRY_US_MAX);
+        let wait_us = feeds.delivery.between(RETRY_US_MIN, RETRY_US_MAX) + round_trip_us;
 
         if let Some(subscriber) = feeds.subscriber(node, worker) {
             subscriber.connection = connection;

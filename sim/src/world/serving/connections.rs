@@ -1,7 +1,8 @@
 //! The network between gateways and workers: its faults, and requests that are on their way or unanswered.
 //!
 //! A *path* leads from one gateway (`node`) to one worker. Dropped packets are retransmitted, so a request or reply
-//! arrives when the fault ends, unless the gateway has given up by then.
+//! arrives when the fault ends, unless the gateway has given up by then. Between zones, requests and replies also take the
+//! zones' delay.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use covey_router::probes::{PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Si
 use covey_router::{Failure, Router, micros};
 
 use super::super::World;
+use super::Signal;
 use super::engines::Disruption;
 use super::requests::{Connection, Reply};
 use crate::scenario::{PathFault, has_node};
@@ -50,7 +52,11 @@ impl World {
 
     /// Returns the current fault between a gateway and a worker.
     pub(super) fn path_fault(&self, node: Option<usize>, worker: usize) -> Option<PathFault> {
-        self.service.as_ref()?.servers[worker].path_fault(node?, self.now_us)
+        let node = node?;
+        if self.is_cut_off(node, worker) {
+            return Some(PathFault::Dropped);
+        }
+        self.service.as_ref()?.servers[worker].path_fault(node, self.now_us)
     }
 
     /// Draws the time that a message needs between a gateway and a worker. Half of all messages take no time, so they
@@ -63,16 +69,14 @@ impl World {
         service.delays.below(service.worker_delay_us)
     }
 
-    /// Delivers the requests that have reached their workers, and fails those whose connection is lost.
+    /// Delivers the requests and replies that have arrived, and fails those whose connection is lost.
     pub(super) fn poll_connections(&mut self) {
         if !self.service().has_imperfect_paths {
             return;
         }
 
         for request_id in self.requests_where(|request| request.connection.is_some()) {
-            let request = self.in_flight(request_id);
-            let node = request.node;
-            let Some(connection) = request.connection else {
+            let Some(connection) = self.in_flight(request_id).connection else {
                 continue;
             };
             let worker = connection.worker;
@@ -81,16 +85,60 @@ impl World {
                 self.service()
                     .postponed
                     .retain(|(other, _)| *other != request_id);
+                self.in_flight(request_id).replies_in_transit.clear();
                 self.cancel_job(request_id, worker);
                 self.reply(request_id, Reply::Failed(worker, failure));
-            } else if connection
-                .arrives_us
-                .is_some_and(|at_us| at_us <= self.now_us)
-                && self.path_fault(node, worker) != Some(PathFault::Dropped)
-            {
-                self.deliver_request(request_id, connection);
+            } else {
+                self.advance_connection(request_id);
             }
         }
+    }
+
+    /// Delivers what is due on a request's connection, in either direction, unless its packets are being dropped.
+    pub(super) fn advance_connection(&mut self, request_id: usize) {
+        while let Some(request) = self.serving().in_flight.get(&request_id)
+            && let Some(connection) = request.connection
+            && self.path_fault(request.node, connection.worker) != Some(PathFault::Dropped)
+        {
+            let now_us = self.now_us;
+            if connection.arrives_us.is_some_and(|at_us| at_us <= now_us) {
+                return self.deliver_request(request_id, connection);
+            }
+
+            let replies = &mut self.in_flight(request_id).replies_in_transit;
+            let Some((_, reply)) = replies.pop_front_if(|(at_us, _)| *at_us <= now_us) else {
+                return;
+            };
+            self.reply(request_id, reply);
+        }
+    }
+
+    /// Sends a worker's reply to the request's gateway. Within a zone, it arrives at once.
+    pub(super) fn send_reply(&mut self, request_id: usize, worker: usize, reply: Reply) {
+        let Some(request) = self.serving().in_flight.get(&request_id) else {
+            return;
+        };
+        let path = self
+            .serving()
+            .zones
+            .path(self.gateway_of(request_id), worker);
+        let previous_us = request.replies_in_transit.back().map(|(at_us, _)| *at_us);
+        if path.delay_us == 0 && !path.is_cut() && previous_us.is_none() {
+            return self.reply(request_id, reply);
+        }
+
+        // The worker is done with the request, although the gateway does not know that yet.
+        if matches!(reply, Reply::Completed | Reply::Failed(..)) {
+            self.detach_from_worker(request_id);
+            if let Some(connection) = &mut self.in_flight(request_id).connection {
+                connection.arrives_us = None;
+            }
+        }
+
+        let at_us = (self.now_us + path.delay_us).max(previous_us.unwrap_or(0));
+        let replies = &mut self.in_flight(request_id).replies_in_transit;
+        replies.push_back((at_us, reply));
+        self.signal_at(at_us, Signal::Arrival { request_id });
     }
 
     /// Returns why a gateway stops waiting for a worker's response now, if it does.
@@ -149,6 +197,11 @@ impl World {
         let mut pings = std::mem::take(&mut gateway.pings);
         pings.retain(|(worker_entry, timeout_us)| {
             let worker = self.worker_ids.number(worker_entry.id());
+            let round_trip_us = worker.map_or(0, |worker| 2 * self.zone_delay_us(node, worker));
+            if self.now_us < timeout_us - micros(PING_TIMEOUT) + round_trip_us {
+                return true;
+            }
+
             let result = match worker.and_then(|worker| self.path_fault(Some(node), worker)) {
                 Some(PathFault::Dropped) if self.now_us < *timeout_us => return true,
                 Some(PathFault::Dropped) => Ping::Unanswered,
@@ -176,7 +229,8 @@ impl World {
         let job = request.job_for(request.stage);
         if let Err(failure) = self.submit_job(request_id, connection.worker, job) {
             self.in_flight(request_id).tried.push(connection.worker);
-            self.reply(request_id, Reply::Failed(connection.worker, failure));
+            let reply = Reply::Failed(connection.worker, failure);
+            self.send_reply(request_id, connection.worker, reply);
         }
     }
 }

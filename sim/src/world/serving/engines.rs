@@ -403,11 +403,11 @@ impl World {
                 }
                 Event::Token { id, emitted: 1 } if self.is_awaited(id, worker) => {
                     self.audit_computed(id.0 as usize, false);
-                    self.reply(id.0 as usize, Reply::FirstToken);
+                    self.send_reply(id.0 as usize, worker, Reply::FirstToken);
                 }
                 Event::Finished { id } if self.is_awaited(id, worker) => {
                     self.audit_computed(id.0 as usize, true);
-                    self.reply(id.0 as usize, Reply::Completed);
+                    self.send_reply(id.0 as usize, worker, Reply::Completed);
                 }
                 Event::Preempted { .. } => self.increment_counter("request-preempted"),
                 Event::Token { .. } | Event::Finished { .. } => {}

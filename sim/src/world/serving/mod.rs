@@ -1,7 +1,8 @@
 //! The simulated request path: clients send requests to gateways, whose real routers select the engines.
 //!
 //! A load balancer sends each request to a random gateway that is ready. It learns of faults without delay. Messages
-//! between clients, gateways and engines take no time unless the plan delays them, and partitions affect only the mesh.
+//! between clients, gateways and engines take no time unless the plan delays them or they cross zones. Partitions affect
+//! only the mesh and the paths between zones.
 //! A gateway that shuts down gracefully completes its requests, but no longer publishes them.
 //!
 //! | question | module |
@@ -10,9 +11,10 @@
 //! | How is a request handled? | `requests`, with the router calls in `exchange` |
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `probes`, `prober`, `endpoints` |
 //! | What can go wrong between a gateway and a worker? | `connections` |
+//! | Who is in which zone, and how far apart are the zones? | `zones` |
 //! | What do the engines do? | `engines` |
 //! | How many workers run? | `autoscaling` |
-//! | What is recorded for the invariant checks? | `audit`, `demand`, `monitor`, `rejections` |
+//! | What is recorded for the invariant checks? | `audit`, `demand`, `locality`, `monitor`, `rejections` |
 
 mod audit;
 mod autoscaling;
@@ -24,6 +26,7 @@ mod engines;
 mod exchange;
 mod gateway;
 mod instant_prober;
+mod locality;
 mod monitor;
 mod origins;
 mod prober;
@@ -34,6 +37,7 @@ mod response;
 mod routers;
 pub(super) mod signal;
 mod stats;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,6 +65,7 @@ use crate::workload::Sessions;
 pub(super) use gateway::Gateway;
 use requests::{InFlight, Reply};
 use signal::Signal;
+use zones::Zones;
 
 /// The clients, engines and in-flight requests. Each router is stored with its gateway.
 pub(super) struct Service {
@@ -68,6 +73,7 @@ pub(super) struct Service {
     /// The router configuration for all gateways, excluding the worker list.
     config: Config,
     groups: Vec<WorkerGroup>,
+    zones: Zones,
     clients: Clients,
     servers: Vec<Server>,
     autoscaler: Option<Autoscaler>,
@@ -111,6 +117,7 @@ impl Service {
             .all(|workload| matches!(workload.sessions, Sessions::Short));
         let clients = Clients::new(traffic, plan.seed);
         let groups = plan.groups();
+        let zones = Zones::new(plan);
         let block_tokens = clients.block_tokens;
 
         let mut config = Config::new(Vec::new());
@@ -165,6 +172,7 @@ impl Service {
             rejections: None,
             worker_delay_us: serving.worker_delay_ms * 1_000,
             has_imperfect_paths: serving.worker_delay_ms > 0
+                || zones.has_workers()
                 || plan
                     .events
                     .iter()
@@ -173,6 +181,7 @@ impl Service {
             audit: Audit::default(),
             demand: Demand::default(),
             monitor: Monitor::new(plan),
+            zones,
         }
     }
 
@@ -192,6 +201,12 @@ impl Service {
 
     pub(super) fn group(&self, worker: usize) -> &WorkerGroup {
         &self.groups[self.servers[worker].group]
+    }
+
+    /// Returns when a worker's engine last started or stopped, or when a gateway's trouble with it ends if that is later.
+    fn undisturbed_since_us(&self, node: usize, worker: usize) -> u64 {
+        let cut_until_us = self.zones.path(node, worker).cut_until_us;
+        cut_until_us.max(self.servers[worker].undisturbed_since_us(node))
     }
 
     /// Returns the number of tokens that an engine caches in host memory.
@@ -263,6 +278,7 @@ impl World {
 
     /// Schedules the periodic work.
     pub(super) fn start_service(&mut self) {
+        self.update_zone_paths();
         self.signal_at(0, Signal::Tick);
     }
 
@@ -273,6 +289,8 @@ impl World {
             Signal::Send { session } => self.send_next_request(session),
             Signal::Timeout { request_id } => self.time_out(request_id),
             Signal::Transferred { request_id } => self.reply(request_id, Reply::Transferred),
+            Signal::Arrival { request_id } => self.advance_connection(request_id),
+            Signal::ProbeArrival { node } => self.advance_probes(node),
             Signal::Step { worker } => self.step_engine(worker),
             Signal::Tick => self.tick_routers(),
             Signal::Sample { node } => self.sample_load(node),

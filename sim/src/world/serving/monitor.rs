@@ -25,19 +25,23 @@ use crate::check::invariants::i19_local_faults::{
     self, AGREEMENT_US, EJECTION_US_MAX, IdleWorker, UsageAgreement,
 };
 use crate::check::invariants::{PROPAGATION_US, Violation};
-use crate::scenario::{Fault, PathFault, Plan, WorkerRole};
+use crate::scenario::{Fault, NetworkPlan, PathFault, PathOverride, Plan, WorkerRole};
 use crate::workload::RequestForm;
 
 /// The interval between the periodic checks.
 const SAMPLE_US: u64 = 100_000;
 /// The time that gateways need after a fault to reconnect and exchange their load.
 const RECONNECT_US: u64 = 5_000_000;
+/// The longest one-way delay between zones at which the gateways must still act as one.
+const ZONE_DELAY_US_MAX: u64 = 150_000;
 
 /// The history that the scheduling invariants depend on.
 #[derive(Default)]
 pub(super) struct Monitor {
-    /// Whether messages between running gateways arrive within [`PROPAGATION_US`], except in a partition.
+    /// Whether messages between running gateways arrive within `propagation_us`, except in a partition.
     has_timely_mesh: bool,
+    /// [`PROPAGATION_US`], plus the longest delay between the workers' zones.
+    propagation_us: u64,
     /// When a gateway or a link between gateways was last out of order.
     mesh_fault_us: u64,
     /// When each gateway was last stopped or suspended.
@@ -48,6 +52,10 @@ pub(super) struct Monitor {
     unlisted_us: BTreeMap<usize, u64>,
     /// The workers that a gateway leaves idle while its peers cannot use them, by gateway and worker.
     idle_workers: BTreeMap<(usize, usize), IdleWorker>,
+    /// When a worker's slots were last full of requests from peers that a gateway has never met, by gateway and worker.
+    bypassed_us: BTreeMap<(usize, usize), u64>,
+    /// When each worker last had a request.
+    busy_us: BTreeMap<usize, u64>,
     engine_loads: BTreeMap<usize, RecentLoad>,
     engine_queues: BTreeMap<usize, QueueProgress>,
     utilizations: BTreeMap<usize, Utilization>,
@@ -80,7 +88,8 @@ impl Monitor {
             .events
             .iter()
             .any(|event| matches!(event.fault, Fault::Degrade { .. }));
-        let has_fast_links = plan.network.delivers_within(PROPAGATION_US / 4) && !is_degraded;
+        let (network, zone_delay_us) = without_zone_delays(plan);
+        let has_fast_links = network.delivers_within(PROPAGATION_US / 4) && !is_degraded;
         let confuses_membership = plan.events.iter().any(|event| {
             matches!(
                 event.fault,
@@ -97,9 +106,29 @@ impl Monitor {
             has_timely_mesh: has_fast_links
                 && !confuses_membership
                 && (plan.nodes == 1 || plan.has_mesh()),
+            propagation_us: PROPAGATION_US + zone_delay_us,
             ..Self::default()
         }
     }
+}
+
+/// Returns a plan's network without the links between zones that only add a moderate delay, and the longest such delay.
+fn without_zone_delays(plan: &Plan) -> (NetworkPlan, u64) {
+    let mut network = plan.network.clone();
+    if plan.zones().is_empty() {
+        return (network, 0);
+    }
+
+    let is_moderate_delay = |link: &mut PathOverride| {
+        let delay_only = PathOverride {
+            delay_us: link.delay_us.filter(|us| *us <= ZONE_DELAY_US_MAX),
+            ..PathOverride::new(link.links)
+        };
+        *link == delay_only
+    };
+    let links = network.overrides.extract_if(.., is_moderate_delay);
+    let delay_us = links.filter_map(|link| link.delay_us).max();
+    (network, delay_us.unwrap_or(0))
 }
 
 impl World {
@@ -112,12 +141,12 @@ impl World {
     }
 
     /// Returns for how long all gateways have been running and able to reach each other.
-    fn connected_us(&self) -> u64 {
+    pub(super) fn connected_us(&self) -> u64 {
         self.now_us - self.monitor().mesh_fault_us
     }
 
     /// Returns whether the gateways must act as one, because every link has been up for long enough.
-    fn is_mesh_settled(&self) -> bool {
+    pub(super) fn is_mesh_settled(&self) -> bool {
         let is_established = |(one, other)| {
             self.network.is_up(one, other)
                 && self.network.connected_us(one, other) + 1_000_000 <= self.now_us
@@ -130,7 +159,7 @@ impl World {
     }
 
     /// Returns whether a gateway has been able to reach a running worker for at least `for_us`.
-    fn has_reached(&self, node: usize, worker: usize, for_us: u64) -> bool {
+    pub(super) fn has_reached(&self, node: usize, worker: usize, for_us: u64) -> bool {
         let engine = &self.engines[worker];
         let inactive_us = self.monitor().inactive_us.get(&node).copied().unwrap_or(0);
         let unlisted_us = self
@@ -139,14 +168,16 @@ impl World {
             .get(&worker)
             .copied()
             .unwrap_or(0);
-        let since_us = self.serving().servers[worker]
-            .undisturbed_since_us(node)
+        let since_us = self
+            .serving()
+            .undisturbed_since_us(node, worker)
             .max(inactive_us)
             .max(unlisted_us);
 
         since_us + for_us <= self.now_us
             && !engine.is_down
             && engine.listed_by == u64::MAX
+            && self.is_zone_listed(node, worker)
             && self.is_in_service(worker)
     }
 
@@ -158,7 +189,7 @@ impl World {
     }
 
     /// Returns whether only a lack of capacity can keep a request from starting on a worker.
-    fn is_suitable(&self, request: &InFlight, worker: usize) -> bool {
+    pub(super) fn is_suitable(&self, request: &InFlight, worker: usize) -> bool {
         let service = self.serving();
         let group = service.group(worker);
         group.role == WorkerRole::Both
@@ -186,7 +217,7 @@ impl World {
     }
 
     /// Returns whether a worker's KV cache gives no reason to hold any waiting request.
-    fn has_cache_room(&self, worker: usize) -> bool {
+    pub(super) fn has_cache_room(&self, worker: usize) -> bool {
         let service = self.serving();
         service
             .demand
@@ -201,6 +232,24 @@ impl World {
         let lacks_compute = is_busy && self.serving().clients.is_multi_tenant;
 
         self.has_cache_room(worker) && !lacks_compute
+    }
+
+    /// Records that a worker gets a request, which may end before the next sample.
+    pub(super) fn monitor_sent(&mut self, worker: usize) {
+        let now_us = self.now_us;
+        self.service().monitor.busy_us.insert(worker, now_us);
+    }
+
+    /// Returns whether a worker has had no request for at least `for_us`.
+    pub(super) fn has_been_idle(&self, worker: usize, for_us: u64) -> bool {
+        let busy_us = self.monitor().busy_us.get(&worker);
+        busy_us.is_none_or(|at_us| at_us + for_us <= self.now_us)
+    }
+
+    /// Returns whether a worker's distance is no reason to keep a request waiting. A request may wait at home until a
+    /// remote worker has clearly more room, which an idle worker has.
+    fn is_worth_the_distance(&self, node: usize, worker: usize) -> bool {
+        !self.serving().zones.is_remote(node, worker) || self.attempts_on(worker).next().is_none()
     }
 
     /// Records that a gateway has started. A restart can be too quick for any tick to see the gateway stopped.
@@ -220,9 +269,10 @@ impl World {
 
         let now_us = self.now_us;
         let is_settled = self.is_mesh_settled();
+        let propagation_us = self.monitor().propagation_us;
         let is_known = |other: &&InFlight| {
             let is_announced =
-                is_settled && other.node.is_some() && other.arrived_us + PROPAGATION_US <= now_us;
+                is_settled && other.node.is_some() && other.arrived_us + propagation_us <= now_us;
             other.sent.request.tenant == sent.request.tenant
                 && (other.node == Some(node) || is_announced)
         };
@@ -285,6 +335,12 @@ impl World {
         let exchange = request.exchange.as_ref()?;
         let slots = exchange.worker()?.description().slots?;
 
+        // Clients that bypass the mesh raise the limit.
+        let bypassed_us = self.monitor().bypassed_us.get(&(node, worker));
+        if bypassed_us.is_some_and(|at_us| self.now_us < at_us + CORRECTION_US) {
+            return None;
+        }
+
         let misled_us = self.monitor().misled_us.get(&worker);
         let mut grant = Grant {
             slots: slots as usize,
@@ -294,7 +350,10 @@ impl World {
             may_doubt_peers: router.link().is_stale()
                 || service.group(worker).role == WorkerRole::Decode
                 || misled_us.is_some_and(|at_us| self.now_us < at_us + CORRECTION_US)
-                || !(0..self.slots.len()).all(|peer| self.has_reached(peer, worker, CORRECTION_US)),
+                || (0..self.slots.len()).any(|peer| {
+                    self.is_zone_listed(peer, worker)
+                        && !self.has_reached(peer, worker, CORRECTION_US)
+                }),
         };
 
         let is_settled = self.is_mesh_settled() && self.is_in_service(worker);
@@ -304,7 +363,7 @@ impl World {
             } else if is_settled
                 // A gateway does not announce its attempts on a worker that it cannot reach (I19).
                 && attempt.node.is_some_and(|peer| self.has_reached(peer, worker, AGREEMENT_US))
-                && attempt.granted_us + PROPAGATION_US <= self.now_us
+                && attempt.granted_us + self.monitor().propagation_us <= self.now_us
             {
                 grant.announced += 1;
             }
@@ -390,6 +449,7 @@ impl World {
         // Let the requests collect the reservations that this tick has granted.
         self.continue_woken();
         self.record_engine_loads();
+        self.record_bypassed_workers();
         self.record_cache_use();
         for node in 0..self.slots.len() {
             let Some(router) = self.router(node) else {
@@ -409,6 +469,7 @@ impl World {
         self.check_queued_requests();
         self.record_backlogs();
         self.check_idle_workers();
+        self.check_owners();
         self.check_tenant_usage();
     }
 
@@ -451,8 +512,12 @@ impl World {
         for worker in 0..self.plan.workers {
             let is_shared = self.is_shared(worker);
             let is_misled = self.misleading_attempts(worker).next().is_some();
+            let is_busy = self.attempts_on(worker).next().is_some();
             let capacity_tokens = self.reported_capacity_tokens(worker);
             let service = self.service();
+            if is_busy {
+                service.monitor.busy_us.insert(worker, now_us);
+            }
             if is_misled {
                 service.monitor.misled_us.insert(worker, now_us);
             }
@@ -475,6 +540,32 @@ impl World {
 
                 let utilization = service.monitor.utilizations.entry(worker).or_default();
                 utilization.record(stats.work_us, now_us);
+            }
+        }
+    }
+
+    /// Records the workers that seem to be filled by clients that bypass the mesh. That is how a peer that a gateway has
+    /// never met appears, and if the peer is cut off from the other zones, it sends all its requests to a few workers.
+    fn record_bypassed_workers(&mut self) {
+        if !self.serving().zones.has_workers() {
+            return;
+        }
+
+        let now_us = self.now_us;
+        for node in 0..self.slots.len() {
+            for worker in 0..self.plan.workers {
+                let is_stranger = |peer| peer != node && self.network.connection(node, peer) == 0;
+                let sequences: usize = self
+                    .attempts_on(worker)
+                    .filter(|request| request.node.is_some_and(is_stranger))
+                    .map(|request| self.serving().clients.plan(&request.sent).form)
+                    .map(|form| form.actual_sequences() as usize)
+                    .sum();
+
+                if sequences >= self.serving().group(worker).engine.running_max {
+                    let monitor = &mut self.service().monitor;
+                    monitor.bypassed_us.insert((node, worker), now_us);
+                }
             }
         }
     }
@@ -663,7 +754,9 @@ impl World {
                 .filter(|(worker, _)| self.is_suitable(request, *worker))
                 .peekable();
             let has_free_slot = suitable.peek().is_some();
-            let free_slot = suitable.find(|(worker, _)| self.has_room(*worker));
+            let free_slot = suitable.find(|(worker, _)| {
+                self.has_room(*worker) && self.is_worth_the_distance(node, *worker)
+            });
 
             if is_settled {
                 self.outcome.activity.waiting_checked_us += SAMPLE_US;
@@ -739,7 +832,7 @@ impl World {
         let waited_us_min = if request.sent.request.is_followup {
             PASSED_OVER_US_MAX
         } else {
-            PROPAGATION_US
+            self.monitor().propagation_us
         };
 
         request.awaits_first_attempt()

@@ -41,6 +41,24 @@ impl World {
         }
     }
 
+    /// Continues a gateway's probes between two ticks, because one of them has crossed between zones.
+    pub(super) fn advance_probes(&mut self, node: usize) {
+        if let Some(router) = self.router(node) {
+            self.send_probes(node, &router);
+            self.flush_router(node);
+        }
+    }
+
+    /// Sends a probe or its response between a gateway and a worker, and returns when it arrives.
+    fn transmit_probe(&mut self, node: usize, worker: Option<usize>) -> u64 {
+        let zone_delay_us = worker.map_or(0, |worker| self.zone_delay_us(node, worker));
+        let arrives_us = self.now_us + self.draw_worker_delay_us() + zone_delay_us;
+        if zone_delay_us > 0 {
+            self.signal_at(arrives_us, Signal::ProbeArrival { node });
+        }
+        arrives_us
+    }
+
     fn probing(&mut self, node: usize) -> Option<&mut Probing> {
         Some(&mut self.slots[node].gateway.as_mut()?.probing)
     }
@@ -53,8 +71,8 @@ impl World {
         while let Some(action) = task.poll(now) {
             match action {
                 Action::Send(request) => {
+                    let worker = self.worker_ids.number(task.worker.id());
                     if request.probe == Probe::Metrics {
-                        let worker = self.worker_ids.number(task.worker.id());
                         task.truth_at_scrape = worker.map(|worker| self.restart_truth(worker));
                     }
 
@@ -66,7 +84,7 @@ impl World {
                     let sent = SentProbe {
                         request,
                         timeout_us: self.now_us + micros(request.timeout()),
-                        arrives_us: self.now_us + self.draw_worker_delay_us(),
+                        arrives_us: self.transmit_probe(node, worker),
                         response: None,
                     };
                     self.advance_probe(node, task, sent);
@@ -145,13 +163,19 @@ impl World {
         }
 
         if sent.response.is_none() && sent.arrives_us <= self.now_us {
-            let Some(worker) = self.connect(node, &task.worker) else {
+            if let Some(worker) = self.connect(node, &task.worker) {
+                sent.response = Some(self.answer_probe(node, worker, sent.request));
+            } else {
                 task.witness.has_found_engine_stopped |=
                     worker.is_some_and(|worker| self.engines[worker].is_down);
-                return task.on_reply(sent.request, Reply::ConnectionFailed);
-            };
-            sent.response = Some(self.answer_probe(node, worker, sent.request));
-            sent.arrives_us = self.now_us + self.draw_worker_delay_us();
+
+                // Only a refusal from another zone takes time.
+                if worker.is_none_or(|worker| self.zone_delay_us(node, worker) == 0) {
+                    return task.on_reply(sent.request, Reply::ConnectionFailed);
+                }
+                sent.response = Some(Reply::ConnectionFailed);
+            }
+            sent.arrives_us = self.transmit_probe(node, worker);
         }
 
         match sent.response {
@@ -386,12 +410,18 @@ impl World {
                     .service
                     .as_ref()
                     .expect("the plan should serve requests");
+                let zone_delay_us = service.zones.path(node, worker).delay_us_max;
                 let truth = Truth {
                     is_down: engine.is_down,
                     boot_id: (!service.group(worker).engine.omits_start_time)
                         .then(|| self.worker_ids.boot_id(worker, engine.boot_id())),
-                    reachable_since_us: service.servers[worker].undisturbed_since_us(node),
-                    round_trip_us: 2 * service.worker_delay_us,
+                    reachable_since_us: service.undisturbed_since_us(node, worker),
+                    round_trip_us: 2 * (service.worker_delay_us + zone_delay_us),
+                    refusal_delay_us: if zone_delay_us > 0 {
+                        service.worker_delay_us + zone_delay_us
+                    } else {
+                        0
+                    },
                 };
 
                 let before = gateway.views.get(&worker).copied();

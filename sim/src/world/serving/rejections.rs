@@ -77,7 +77,8 @@ impl World {
         };
 
         server.engine.is_some()
-            && server.undisturbed_since_us(node) + START_NOTICED_US <= self.now_us
+            && service.zones.lists(node, worker)
+            && service.undisturbed_since_us(node, worker) + START_NOTICED_US <= self.now_us
             && service.group(worker).serves_all_requests_of(client)
             && !request.tried.contains(&worker)
             && request.broken_at != Some(worker)

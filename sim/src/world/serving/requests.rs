@@ -7,6 +7,7 @@
 //! Gateways (`node`) and workers are identified by index. *Flushing* a router passes its updates to the mesh, and the
 //! *audit* records what happened for the invariant checks.
 
+use std::collections::VecDeque;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(super) struct InFlight {
     pub(super) worker: Option<usize>,
     /// The connection on which the gateway is waiting for a response.
     pub(super) connection: Option<Connection>,
+    /// The replies that are on their way from another zone, in order, each with its arrival time.
+    pub(super) replies_in_transit: VecDeque<(u64, Reply)>,
     pub(super) stage: Stage,
     /// The workers that rejected the request or were unreachable.
     pub(super) tried: Vec<usize>,
@@ -173,8 +176,14 @@ impl World {
             .expect("the request should still be in flight")
     }
 
+    /// Returns the gateway that received a request, even if that gateway has since left the mesh.
+    pub(super) fn gateway_of(&self, request_id: usize) -> usize {
+        let service = self.serving();
+        service.clients.served[service.in_flight[&request_id].sent.served].gateway
+    }
+
     /// Acts as the load balancer. Picks a random gateway whose mesh state is fresh, and falls back to any running
-    /// gateway. Returns `None` if all are down.
+    /// gateway. A client leaves its zone only if no gateway runs there. Returns `None` if all are down.
     fn pick_gateway(&mut self, sent: &Sent) -> Option<usize> {
         // A workload can be restricted to the first few gateways.
         let gateways_max = self.service().clients.plan(sent).gateways;
@@ -186,6 +195,10 @@ impl World {
                 slot.node.is_some() && !slot.is_paused() && slot.gateway.is_some() == has_routers
             })
             .collect();
+        let service = self.serving();
+        service
+            .zones
+            .prefer_local_gateways(service.clients.plan(sent), &mut running);
 
         let mut fallback = None;
         while !running.is_empty() {
@@ -256,6 +269,7 @@ impl World {
             granted_us: now_us,
             worker: None,
             connection: None,
+            replies_in_transit: VecDeque::new(),
             stage: Stage::PrefillAndDecode,
             tried: Vec::new(),
             broken_at: None,
@@ -407,6 +421,7 @@ impl World {
         }
 
         let client = service.clients.plan(sent);
+        let gateway = service.clients.served[sent.served].gateway;
         let candidates = service
             .servers
             .iter()
@@ -416,6 +431,8 @@ impl World {
                 let is_usable = group.has_model_of(client)
                     && (group.role == WorkerRole::Prefill) == is_prefill
                     && server.drained_us.is_none_or(|until_us| now_us < until_us)
+                    && service.zones.lists(gateway, worker)
+                    && !service.zones.path(gateway, worker).is_cut()
                     && !tried.contains(&worker);
                 if !is_usable {
                     return None;
@@ -430,7 +447,6 @@ impl World {
                 })
             });
 
-        let gateway = service.clients.served[sent.served].gateway;
         service
             .baseline
             .as_mut()?
@@ -483,7 +499,11 @@ impl World {
         stage: Stage,
     ) -> Result<(), Failure> {
         let node = self.in_flight(request_id).node;
-        let delay_us = self.draw_worker_delay_us();
+        let gateway = self.gateway_of(request_id);
+        self.check_destination(request_id, worker, stage);
+
+        let zone_delay_us = self.zone_delay_us(gateway, worker);
+        let delay_us = self.draw_worker_delay_us() + zone_delay_us;
         let is_dropped = self.path_fault(node, worker) == Some(PathFault::Dropped);
         let connection = Connection {
             worker,
@@ -492,6 +512,9 @@ impl World {
             is_new: is_dropped && self.service().delays.chance(0.3),
         };
 
+        if zone_delay_us > 0 {
+            self.signal_at(self.now_us + delay_us, Signal::Arrival { request_id });
+        }
         if connection.arrives_us.is_none() {
             let job = self.in_flight(request_id).job_for(stage);
             if let Err(failure) = self.submit_job(request_id, worker, job) {
@@ -512,8 +535,11 @@ impl World {
         request.worker = Some(worker);
         request.connection = Some(connection);
         request.stage = stage;
+        let client = service.clients.plan(&request.sent);
+        let is_remote = service.zones.is_abroad(client, gateway, worker);
         let served = &mut service.clients.served[request.sent.served];
         served.worker = Some(worker);
+        served.is_remote = is_remote;
         served.first_token_us = None;
         if let Some(baseline) = &mut service.baseline {
             baseline.record_start(worker, &request.sent.request);
@@ -544,7 +570,7 @@ impl World {
     }
 
     /// Detaches a request from the worker that was running it, and returns that worker.
-    fn detach_from_worker(&mut self, request_id: usize) -> Option<usize> {
+    pub(super) fn detach_from_worker(&mut self, request_id: usize) -> Option<usize> {
         let service = self.service();
         let request = service.in_flight.get_mut(&request_id)?;
         let worker = request.worker.take()?;
@@ -775,9 +801,17 @@ impl World {
         };
         service.audit.end(request_id);
 
+        // A client that uses another zone's gateway sees everything one round trip later.
+        let gateway = service.clients.served[request.sent.served].gateway;
+        let client = service.clients.plan(&request.sent);
+        let round_trip_us = service.zones.client_round_trip_us(client, gateway);
+
         let served = &mut service.clients.served[request.sent.served];
         match outcome {
-            AttemptOutcome::Completed => served.completed_us = Some(now_us - served.arrived_us),
+            AttemptOutcome::Completed => {
+                served.first_token_us = served.first_token_us.map(|us| us + round_trip_us);
+                served.completed_us = Some(now_us - served.arrived_us + round_trip_us);
+            }
             AttemptOutcome::Unserved(_) => served.failed_at_us = Some(now_us),
             AttemptOutcome::Broken(process) => {
                 served.failed_at_us = Some(now_us);
@@ -805,7 +839,7 @@ impl World {
         }
 
         for (pause_us, session) in service.clients.receive(&request.sent, is_retryable, now_us) {
-            self.signal_at(now_us + pause_us, Signal::Send { session });
+            self.signal_at(now_us + round_trip_us + pause_us, Signal::Send { session });
         }
         self.flush_if_attached(request.node);
     }
@@ -834,7 +868,7 @@ impl World {
             origins.mark_lost(worker);
         }
         for request_id in self.requests_where(|request| request.worker == Some(worker)) {
-            self.reply(request_id, Reply::Failed(worker, Failure::Broken));
+            self.send_reply(request_id, worker, Reply::Failed(worker, Failure::Broken));
         }
     }
 

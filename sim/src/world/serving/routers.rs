@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
+use covey_crdt::id::{ModelName, ReplicaId, WorkerId, ZoneName};
 use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
 
@@ -37,6 +37,7 @@ impl World {
 
         let mut config = service.config.clone();
         config.models = vec![self.model_of(0)];
+        config.mesh.zone = self.zone_setting(node);
         let time = Arc::clone(&service.clock);
         let true_time_us = move || time.load(Ordering::Relaxed);
 
@@ -96,8 +97,14 @@ impl World {
             }
 
             // A suspended gateway can still list a worker that was replaced.
-            let group = |id: &WorkerId| service.group(self.worker_ids.number(id).unwrap_or(0));
-            gateway.refresh(node.phase() == Phase::Joining, |id| spec(id, group(id)));
+            gateway.refresh(node.phase() == Phase::Joining, |id| {
+                let worker = self.worker_ids.number(id).unwrap_or(0);
+                spec(
+                    id,
+                    service.group(worker),
+                    service.zones.worker_setting(worker),
+                )
+            });
         }
     }
 
@@ -232,7 +239,7 @@ impl World {
 }
 
 /// Builds the router's configuration for a worker.
-fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
+fn spec(id: &WorkerId, group: &WorkerGroup, zone: Option<ZoneName>) -> WorkerSpec {
     let mut spec = WorkerSpec::new(id.clone());
     // Each worker needs a distinct URL, or the router would treat them as data-parallel ranks of one engine.
     spec.url = format!("http://{id}");
@@ -242,6 +249,7 @@ fn spec(id: &WorkerId, group: &WorkerGroup) -> WorkerSpec {
                 .expect("model names should have been validated with the plan"),
         ];
     }
+    spec.zone = zone;
     spec.role = match group.role {
         WorkerRole::Both => Role::Both,
         WorkerRole::Prefill => Role::Prefill,

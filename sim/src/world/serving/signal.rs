@@ -9,6 +9,10 @@ pub(in crate::world) enum Signal {
     Timeout { request_id: usize },
     /// A prompt's KV blocks arrive at the decode worker.
     Transferred { request_id: usize },
+    /// A request or one of its replies has crossed between two zones.
+    Arrival { request_id: usize },
+    /// A gateway's probe or its response has crossed between two zones.
+    ProbeArrival { node: usize },
     /// An engine finishes a step.
     Step { worker: usize },
     /// All routers run their periodic work.
@@ -31,6 +35,8 @@ impl Signal {
             Self::Send { session } => (0, session),
             Self::Timeout { request_id } => (6, request_id),
             Self::Transferred { request_id } => (7, request_id),
+            Self::Arrival { request_id } => (8, request_id),
+            Self::ProbeArrival { node } => (9, node),
             Self::Step { worker } => (1, worker),
             Self::Tick => (2, 0),
             Self::Sample { node } => (3, node),

@@ -51,6 +51,8 @@ pub(super) fn plan(seed: u64) -> Plan {
         worker_delay_ms: u64::from(random.chance(0.2)),
         has_local_clocks: false,
         autoscaler: None,
+        zones: Vec::new(),
+        ignores_zones: false,
     };
 
     Plan {

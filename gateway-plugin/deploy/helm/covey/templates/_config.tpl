@@ -8,7 +8,9 @@
 {{- with or $given.service $given.pool -}}
 {{- $url := printf "http://%s.%s" . ($given.namespace | default $.Release.Namespace) -}}
 {{- with $given.port }}{{ $url = printf "%s:%d" $url (int .) }}{{ end -}}
-{{- $all = prepend $all (dict "url" $url "discover" (ternary "pool" "endpoints" (empty $given.service))) -}}
+{{- $entry := dict "url" $url "discover" (ternary "pool" "endpoints" (empty $given.service)) -}}
+{{- with $.Values.zone }}{{ $_ := set $entry "zone" . }}{{ end -}}
+{{- $all = prepend $all $entry -}}
 {{- end -}}
 {{- if not $all -}}
 {{- fail "the workers are missing: add --set workers.service=NAME with the name of their Service, or --set workers.pool=NAME for an InferencePool" -}}
@@ -52,10 +54,10 @@
 {{/* Rejects settings in `config` that the chart manages itself, because its other objects depend on them. */}}
 {{- define "covey.checkConfig" -}}
 {{- $owned := dict
-  "listen" "service.port" "admin_listen" "" "state_dir" "persistence" "keys" "apiKeys" "tls" "tlsSecret"
+  "listen" "service.port" "admin_listen" "" "state_dir" "persistence" "keys" "apiKeys" "tls" "tlsSecret" "zone" "zone"
   "admin.token_file" "secret.existing" "engines.api_key_file" "workers.apiKeySecret"
   "limits.drain_delay" "shutdown.delaySeconds" "limits.drain_timeout" "shutdown.timeoutSeconds"
-  "mesh.name" "" "mesh.listen" "" "mesh.advertise" "" "mesh.seeds" ""
+  "mesh.name" "" "mesh.listen" "" "mesh.advertise" "" "mesh.seeds" "extraSeeds"
   "mesh.secret_file" "secret.existing" "mesh.accepted_secret_files" "secret.existing" "mesh.hash_key_file" "secret.existing" -}}
 {{- range $path, $instead := $owned -}}
 {{- $value := $.Values.config -}}
@@ -84,13 +86,14 @@
     "drain_delay" (printf "%ds" (int .Values.shutdown.delaySeconds))
     "drain_timeout" (printf "%ds" (int .Values.shutdown.timeoutSeconds)))
   "mesh" (dict
-    "seeds" (list (printf "%s:7080" $seeds))
+    "seeds" (prepend .Values.extraSeeds (printf "%s:7080" $seeds))
     "secret_file" "/run/covey/mesh.secret"
     "accepted_secret_files" (list "/run/covey/mesh.next.secret" "/run/covey/mesh.previous.secret")
     "hash_key_file" "/run/covey/hash.key")) -}}
 {{- $_ := set $config "admission_control" (include "covey.admissionControl" . | fromJson) -}}
 {{- /* Releases that share a secret must not form one mesh if a pod of one gets an address that the other remembers. */ -}}
 {{- $_ := set $config.mesh "cluster" ($config.mesh.cluster | default (printf "%s/%s" .Release.Namespace .Release.Name)) -}}
+{{- with .Values.zone }}{{ $_ := set $config "zone" . }}{{ end -}}
 {{- $keys := list -}}
 {{- range .Values.apiKeys -}}
 {{- $keys = append $keys (set (omit . "secret") "file" (printf "/run/covey/keys/%s" .name)) -}}

@@ -25,6 +25,11 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- with .Values.networkPolicy.mesh }}
+    - ports: [{port: 7080, protocol: UDP}]
+      from:
+        {{- toYaml . | nindent 8 }}
+    {{- end }}
     {{- with .Values.networkPolicy.admin }}
     - ports: [{port: 9080, protocol: TCP}]
       from:

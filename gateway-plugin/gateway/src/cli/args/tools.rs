@@ -220,6 +220,10 @@ pub enum WorkersCommand {
         /// URL of the new worker, or the ID of a drained worker.
         #[arg(value_name = "[ID=]URL")]
         worker: String,
+        /// The new worker's zone, which is required if the gateway has one. Gateways in other zones use the worker only
+        /// if their configuration lists this zone.
+        #[arg(long, value_name = "NAME")]
+        zone: Option<String>,
     },
     /// Stop routing new requests to a worker. In-flight requests finish, and the gateways remember what it has cached.
     /// The drain lasts until you run `add` or the engine restarts.

@@ -122,6 +122,7 @@ pub(super) fn notes(model: &ModelView) -> Vec<String> {
     {
         notes.push(capacity_note(model, headroom));
     }
+    notes.extend(zone_capacity_note(model));
     if results.shadow_covey_hit_ratio.is_some() {
         notes.push(format!(
             "{name} in shadow mode: {} predicted as cached now, {} with routing by the mesh",
@@ -167,10 +168,28 @@ fn capacity_note(model: &ModelView, headroom: &Headroom) -> String {
     }
 }
 
+/// Compares the workers that each zone's requests need with those in the zone. Returns `None` if none are needed.
+fn zone_capacity_note(model: &ModelView) -> Option<String> {
+    let mut parts = Vec::new();
+    let mut is_any_needed = false;
+    for demand in &model.zones {
+        if let Some(headroom) = &demand.headroom {
+            let needed = headroom.needed_workers.ceil() as usize;
+            let available = demand.eligible_workers;
+            parts.push(format!(
+                "{} needs {needed} and has {available}",
+                demand.zone
+            ));
+            is_any_needed |= needed > 0;
+        }
+    }
+    is_any_needed.then(|| format!("workers for {} by zone: {}", model.name, parts.join(", ")))
+}
+
 fn time(ms: f64) -> String {
     duration(ms.round() as u64)
 }
 
-fn percent(ratio: Option<f64>) -> String {
+pub(super) fn percent(ratio: Option<f64>) -> String {
     ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{:.1} %", 100.0 * ratio))
 }

@@ -2,6 +2,7 @@
 
 use covey_status::{
     CurveView, Incident, ModelView, ResultsView, Serving, Severity, WorkerDetails, WorkerView,
+    ZoneView,
 };
 
 use super::*;
@@ -131,4 +132,43 @@ fn a_large_fleet_fits_on_a_screen_and_its_unusual_members_come_first() {
     ];
     assert_in_order(&text, &parts);
     assert!(text.lines().count() <= 30, "{text}");
+}
+
+#[test]
+fn zones_are_shown_only_if_there_are_any() {
+    let mut report = mesh(3, 1);
+    assert!(!text(&report).to_lowercase().contains("zone"));
+
+    report.status.zone = Some("eu".to_owned());
+    report.workers[0].view.zone = Some("eu".to_owned());
+    report.status.peers[0].zone = Some("us".to_owned());
+    report.status.peers[1].zone = Some("eu".to_owned());
+    let eu = ZoneView {
+        name: "eu".to_owned(),
+        gateways: 2,
+        reachable_gateways: 2,
+        workers: 4,
+        eligible_workers: 3,
+        requests_per_s: Some(20.0),
+        spillover_ratio: Some(0.25),
+    };
+    let us = ZoneView {
+        name: "us".to_owned(),
+        gateways: 1,
+        ..ZoneView::default()
+    };
+    report.assessment.zones = vec![eu, us];
+    report.assessment.spillover_ratio = Some(0.25);
+
+    let parts = [
+        "\neu 2 of 2 reachable 3 of 4 eligible 20.0 25.0 %\nus 0 of 1 reachable - - -\n",
+        "spillover: 25.0 % of",
+        "GATEWAY ZONE STATE",
+        "\ngw-0 eu in sync ",
+        "\ngw-2 eu in sync ",
+        "\ngw-1 us in sync ",
+        "WORKER ZONE STATE",
+        "\nw0 eu up ",
+    ];
+    assert_in_order(&text(&report), &parts);
 }

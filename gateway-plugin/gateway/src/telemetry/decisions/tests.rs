@@ -47,6 +47,8 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             },
             score: 1_390,
         }],
+        zone: None,
+        is_remote: false,
         model: ModelName::new("m").expect("a name"),
         attempt: 1,
         prediction: covey_router::Prediction::default(),

@@ -13,6 +13,9 @@ use super::view::{
     CandidateView, DecisionView, DecisionsReport, QueuedView, ResponseView, SourcesView,
 };
 
+/// The position of the distance among the candidate table's numbers. The column is shown only if zones are in use.
+const DISTANCE_COLUMN: usize = 6;
+
 /// Formats all decisions and queued requests in a report, separated by blank lines.
 pub(crate) fn text(report: &DecisionsReport) -> String {
     let mut sections: Vec<String> = report
@@ -74,12 +77,17 @@ fn selection_rows(gateway: &str, decision: &DecisionView) -> Vec<(&'static str, 
     }
 
     let worker = &decision.chosen.worker;
+    let zone = match &decision.zone {
+        Some(zone) if decision.is_remote => format!(" in the remote zone {zone}"),
+        Some(zone) => format!(" in zone {zone}"),
+        None => String::new(),
+    };
     let role = role_text(&decision.role);
     vec![
         ("request", request),
         (
             "worker",
-            format!("{worker}, selected by policy {policy}{role}"),
+            format!("{worker}{zone}, selected by policy {policy}{role}"),
         ),
         ("reason", format!("{} ({reason})", reason_text(decision))),
         (
@@ -157,14 +165,22 @@ fn candidates(decision: &DecisionView) -> String {
         .max()
         .unwrap_or(0)
         .max("WORKER".len());
-    let row = |label: &str, worker: &str, cells: [String; 7], mark: &str| {
-        let cells = cells.map(|cell| format!("{cell:>9}")).join(" ");
+    let has_zones = decision.zone.is_some()
+        || rows
+            .iter()
+            .any(|(candidate, _)| candidate.distance_tokens.is_some());
+    let row = |label: &str, worker: &str, cells: [String; 8], mark: &str| {
+        let mut cells = cells.map(|cell| format!("{cell:>9}")).to_vec();
+        if !has_zones {
+            cells.remove(DISTANCE_COLUMN);
+        }
+        let cells = cells.join(" ");
         let row = format!("{label:<10} {worker:<width$} {cells}  {mark}");
         format!("{}\n", row.trim_end())
     };
 
     let titles = [
-        "CACHED", "QUEUED", "UNCACHED", "EVICTED", "DELAY", "BUSY", "SCORE",
+        "CACHED", "QUEUED", "UNCACHED", "EVICTED", "DELAY", "BUSY", "DISTANCE", "SCORE",
     ];
     let mut out = row("compared", "WORKER", titles.map(str::to_owned), "");
     for (candidate, mark) in rows {
@@ -175,6 +191,7 @@ fn candidates(decision: &DecisionView) -> String {
             candidate.evicted_tokens,
             candidate.delay_tokens,
             candidate.busy_tokens,
+            candidate.distance_tokens.unwrap_or(0),
             candidate.score,
         ];
         out += &row("", &candidate.worker, values.map(number), mark);
@@ -184,6 +201,10 @@ fn candidates(decision: &DecisionView) -> String {
         "all values in tokens. The lowest score wins. It is the sum of five weighted terms: the queue,",
         "the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait for a slot (busy)",
     ] {
+        let _ = writeln!(out, "{:<10} {line}", "");
+    }
+    if has_zones {
+        let line = "a worker in another zone also pays for the round trip to that zone (distance)";
         let _ = writeln!(out, "{:<10} {line}", "");
     }
     out
@@ -257,6 +278,9 @@ fn reason_text(decision: &DecisionView) -> &'static str {
         "prefix" => "the prompt's prefix hashes to this worker",
         "headroom" => "the workers with better scores had no KV cache headroom",
         "reserve" => "one tenant is flooding the pool, so some workers are reserved for the others",
+        "spillover" => {
+            "the request left the gateway's zone, because the workers there were saturated or unavailable"
+        }
         "fallback" => {
             "the mesh is partitioned or not used, and without coverage all gateways send this prompt to the same worker"
         }

@@ -35,7 +35,10 @@ pub struct CandidateView {
     /// Tokens that an average worker could compute while the request waits for a slot.
     #[serde(default)]
     pub busy_tokens: u64,
-    /// The request's cost on this worker: the sum of the five weighted terms above. The lowest score wins.
+    /// The round trip to the worker's zone, in tokens. `None` for a worker in the gateway's own zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub distance_tokens: Option<u64>,
+    /// The request's cost on this worker: the sum of the weighted terms above. The lowest score wins.
     pub score: u64,
 }
 
@@ -142,6 +145,12 @@ pub struct DecisionView {
     pub waited_for: Option<String>,
     /// The selected worker.
     pub chosen: CandidateView,
+    /// The selected worker's zone, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// Whether the selected worker is in another zone than the gateway.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote: bool,
     /// The part of the request that this worker processes: `both` for all of it, `prefill` or `decode`.
     #[serde(default)]
     pub role: String,
@@ -192,6 +201,7 @@ fn candidate_view(candidate: &Candidate) -> CandidateView {
         evicted_tokens: candidate.terms.evicted,
         delay_tokens: candidate.terms.delay,
         busy_tokens: candidate.terms.busy,
+        distance_tokens: Some(candidate.terms.distance).filter(|tokens| *tokens > 0),
         score: candidate.score,
     }
 }
@@ -226,6 +236,8 @@ pub(super) fn decision_view(attempt: &Attempt) -> DecisionView {
             .waited_for
             .map(|wait| <&str>::from(wait).to_owned()),
         chosen: candidate_view(&decision.chosen),
+        zone: decision.zone.as_ref().map(ToString::to_string),
+        is_remote: decision.is_remote,
         role: decision.role.name().to_owned(),
         runners_up: decision.runners_up.iter().map(candidate_view).collect(),
         shadow: decision.shadow.as_ref().map(|shadow| ShadowView {

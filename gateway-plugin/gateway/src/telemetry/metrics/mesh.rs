@@ -112,6 +112,7 @@ pub(super) fn write(
     // Incidents are exported even if the mesh thread is stalled, because the stall is itself an incident.
     if let Some(snapshot) = recent {
         super::fleet::write(page, snapshot)?;
+        super::zones::fleet(page, snapshot)?;
     }
     incidents::write(page, recent)?;
 

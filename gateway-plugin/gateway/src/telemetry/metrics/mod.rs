@@ -16,6 +16,7 @@ mod process;
 // Most process metrics exist only on Linux.
 #[cfg(all(test, target_os = "linux"))]
 mod reference;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -62,6 +63,7 @@ fn write_serving(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
     )?;
     gateway::workers(page, &scrape.covey)?;
 
+    zones::create_spillover_series(&scrape.telemetry.counters, router);
     Counters::write(page, [([], &*scrape.telemetry.counters)].into_iter())?;
     let tenants = scrape
         .keys
@@ -88,6 +90,7 @@ fn write_mesh(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
     )?;
     mesh::write(page, &scrape.status, status_age, scrape.snapshot.as_deref())?;
     peers::write(page, &scrape.status, &net.links, status_age)?;
+    zones::round_trips(page, &scrape.status, status_age)?;
 
     // The first gateway in the view is this one.
     let view = covey.mesh().view();

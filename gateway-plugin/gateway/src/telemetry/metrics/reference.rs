@@ -35,6 +35,7 @@ fn snapshot() -> MeshSnapshot {
     let mut snapshot = MeshSnapshot {
         // A timestamp in the future keeps the snapshot from going stale.
         t_ms: u64::MAX,
+        spillover_ratio: known,
         gateways: vec![GatewayView {
             group: Some(0),
             ..Default::default()
@@ -70,8 +71,11 @@ async fn scrape(state_dir: &Path) -> String {
 
     let mut status = Status::clone(&*covey.mesh().fresh_status().await);
     (status.clock, status.clock_ahead_ms) = ("good".to_owned(), Some(0));
+    let telemetry = Telemetry::new(&config);
+    telemetry.counters.count_spillovers("us", 1);
+
     to_prometheus_text(&text(Scrape {
-        telemetry: Arc::new(Telemetry::new(&config)),
+        telemetry: Arc::new(telemetry),
         lifecycle: Arc::new(Lifecycle::new(Arc::clone(&covey))),
         budgets: Arc::new(Budgets::new(&config)),
         keys: vec![Arc::new(KeyUsage {

@@ -163,6 +163,10 @@ impl FairQueue {
             .take_while(move |(group, _)| group.target.worker == worker)
     }
 
+    pub(crate) fn has_group(&self, group: Group) -> bool {
+        self.by_group.contains_key(&group)
+    }
+
     pub(crate) fn tenant_len(&self, tenant: u64) -> usize {
         self.by_tenant
             .get(&tenant)

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::fair_queue::Ticket;
 use super::time::QueueTime;
 use crate::scheduler::horizon::Estimates;
+use crate::workers::ZoneId;
 
 /// The number of tickets that a gateway publishes.
 pub(crate) const HEAD_LEN: usize = 16;
@@ -36,6 +37,9 @@ pub(super) struct Head {
     /// Incremented whenever the first request that needs headroom gets it, so that peers can see the queue move.
     pub(super) moves: u64,
     pub(super) estimates: Estimates,
+    /// The writer's zone. Fields are identified by position, so only the last one can be left out.
+    #[serde(default, skip_serializing_if = "ZoneId::is_unset")]
+    pub(super) zone: ZoneId,
 }
 
 impl Head {

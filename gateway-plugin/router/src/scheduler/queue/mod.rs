@@ -34,6 +34,7 @@ use super::horizon::{Estimates, ReuseHorizon};
 use crate::clock::{Instant, Now};
 use crate::random::mix;
 use crate::registers::encode;
+use crate::workers::{Worker, ZoneId};
 
 /// How long a peer may leave its capacity unused, and how long it is then skipped.
 const UNUSED_MAX: Duration = Duration::from_millis(1_500);
@@ -91,6 +92,7 @@ pub(super) struct Queue {
     clock: QueueClock,
     /// Makes this gateway's ticket IDs unique in the mesh.
     seed: u64,
+    zone: ZoneId,
 }
 
 #[derive(Debug)]
@@ -125,6 +127,11 @@ impl Queue {
         }
     }
 
+    /// Sets this gateway's zone.
+    pub(super) fn in_zone(self, zone: ZoneId) -> Self {
+        Self { zone, ..self }
+    }
+
     /// Returns this gateway's tickets.
     pub(super) const fn own(&self) -> &FairQueue {
         &self.own
@@ -148,6 +155,39 @@ impl Queue {
     fn peer_workers(&self, ticket: &Ticket) -> Option<&WorkerSet> {
         let peer = self.peers.get(self.peer_by_ticket.get(&ticket.id)?)?;
         Some(&peer.head.workers)
+    }
+
+    /// Returns the peers that can use a worker for their first tickets.
+    fn peers_waiting_for(&self, worker: &Worker) -> impl Iterator<Item = &Peer> {
+        let id_hash = worker.id_hash();
+        let peers = self.peers.values();
+        peers.filter(move |peer| peer.head.workers.contains(id_hash))
+    }
+
+    /// Returns whether any of a group's tickets may compete for a worker. A queue that waits in another zone must not
+    /// hold up the requests in the worker's own.
+    pub(super) fn competes_for(&self, group: Group, worker: &Worker) -> bool {
+        if worker.zone_id().is_unset() || self.own.has_group(group) {
+            return true;
+        }
+
+        self.peers_waiting_for(worker)
+            .flat_map(|peer| &peer.merged)
+            .any(|ticket| ticket.group() == group)
+    }
+
+    /// Returns whether a ticket goes before all that wait for a worker in that worker's own zone, for another reason than
+    /// its waiting time.
+    pub(super) fn outranks_zone(
+        &self,
+        ticket: &Ticket,
+        worker: &Worker,
+        usage_of: impl Fn(u64) -> f64,
+    ) -> bool {
+        self.peers_waiting_for(worker)
+            .filter(|peer| peer.head.zone.matches(worker.zone_id()))
+            .filter_map(|peer| peer.merged.first())
+            .all(|rival| outranks(ticket, rival, &usage_of))
     }
 
     /// Returns the largest number of tickets that one API key has, and that key's ID.
@@ -545,6 +585,7 @@ impl Queue {
             .collect();
         self.head.tickets = tickets;
         self.head.workers = workers;
+        self.head.zone = self.zone;
 
         // Repeating a peer's estimates would multiply the gossip by the number of gateways.
         if self
@@ -580,5 +621,20 @@ impl Queue {
             (own_len..=own_len + peer_tickets).contains(&self.all.len()),
             "the merged queue should hold only current tickets (I19)"
         );
+    }
+}
+
+/// Returns whether a ticket is more urgent than its `rival`, or comes from a tenant with clearly less usage.
+fn outranks(ticket: &Ticket, rival: &Ticket, usage_of: impl Fn(u64) -> f64) -> bool {
+    // Priorities do not matter between the tenants of one class.
+    let is_by_priority = ticket.tenant == rival.tenant || ticket.priority_min != rival.priority_min;
+    if is_by_priority && ticket.priority != rival.priority {
+        return ticket.priority < rival.priority;
+    }
+
+    if ticket.key == rival.key {
+        UNFAIR_RATIO * usage_of(ticket.tenant) < usage_of(rival.tenant)
+    } else {
+        UNFAIR_RATIO * usage_of(ticket.key) < usage_of(rival.key)
     }
 }

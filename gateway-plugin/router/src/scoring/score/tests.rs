@@ -74,8 +74,16 @@ impl Numbers {
 }
 
 impl Workers for Numbers {
-    fn all(&self) -> &[WorkerNo] {
+    fn preferred(&self) -> &[WorkerNo] {
         &self.workers
+    }
+
+    fn is_preferred(&self, _: WorkerNo) -> bool {
+        true
+    }
+
+    fn distance_tokens(&self, _: WorkerNo) -> u64 {
+        0
     }
 
     fn is_eligible(&self, worker: WorkerNo) -> bool {
@@ -162,6 +170,7 @@ fn query(overlap: Option<&Overlap>) -> Query<'_> {
         sources: placed(overlap, 100),
         shared_tokens: 0,
         shared_uses: 0,
+        is_follow_up: false,
         offered: None,
         session: None,
         fallback: None,

@@ -108,7 +108,11 @@ impl Cluster {
     ) -> Self {
         let mut config = Config::new((0..engines.len()).map(worker_spec).collect());
         change(&mut config);
+        Self::with_configs(vec![config; gateways], engines)
+    }
 
+    /// Starts one gateway for each of `configs`, and lets them probe their workers.
+    pub(super) fn with_configs(configs: Vec<Config>, engines: Vec<Engine>) -> Self {
         let node_config = NodeConfig::new(GatewayName::new("g").expect("a valid name"));
         let (mono, wall) = node_time(Duration::ZERO);
         let mut cluster = Self {
@@ -124,8 +128,9 @@ impl Cluster {
             answers: Vec::new(),
         };
 
-        for _ in 0..gateways {
-            cluster.add_gateway(config.clone(), gateways);
+        let gateways = configs.len();
+        for config in configs {
+            cluster.add_gateway(config, gateways);
         }
         cluster.run(5 * SECOND);
         cluster
@@ -599,7 +604,7 @@ fn next_probe(router: &Router, prober: &mut Prober) -> Option<ProbeRequest> {
     }
 }
 
-fn worker_spec(engine: usize) -> WorkerSpec {
+pub(super) fn worker_spec(engine: usize) -> WorkerSpec {
     WorkerSpec::parse(&format!("w{engine}=http://w{engine}")).expect("a valid worker")
 }
 

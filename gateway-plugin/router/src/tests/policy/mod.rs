@@ -13,6 +13,7 @@ mod health;
 mod models;
 mod outages;
 mod outliers;
+mod zones;
 
 use std::time::Duration;
 

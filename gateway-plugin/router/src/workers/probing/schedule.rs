@@ -1,8 +1,8 @@
 //! [`Probing`] decides whether this gateway owns a worker, and when it sends each [`Probe`].
 //!
-//! Gateways are ordered by how few endpoints they are [blocked](super::reads) from, and then by rendezvous hashing. A
-//! gateway is an owner unless two gateways ahead of it publish results that agree with its own view of the worker's
-//! health. This rule needs no leader and no member list:
+//! Gateways are ordered by how few endpoints they are [blocked](super::reads) from, then by whether they are in the
+//! worker's zone, and then by rendezvous hashing. A gateway is an owner unless two gateways ahead of it publish results
+//! that agree with its own view of the worker's health. This rule needs no leader and no member list:
 //!
 //! - An owner that alone cannot reach or read the worker no longer counts, so the next gateway replaces it.
 //! - A worker that is down, or lacks an endpoint, for all gateways still has only two owners.

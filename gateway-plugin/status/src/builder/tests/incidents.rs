@@ -5,10 +5,12 @@ mod conditions;
 mod history;
 mod pools;
 mod symptoms;
+mod zones;
 
 use std::time::Duration;
 
 use covey_crdt::id::ModelName;
+use covey_mesh::input::Load;
 use covey_mesh::input::Problem;
 use covey_mesh::input::RoutingStats;
 use covey_router::workers::Check;
@@ -30,8 +32,14 @@ struct Rig {
     snapshots: Vec<MeshSnapshot>,
     stats: [RoutingStats; 5],
     results: [LocalResults; 5],
-    /// The queue that every gateway reports.
+    /// The queue that every gateway reports, or only those in `queue_zone` if that is set.
     queue: Option<QueueView>,
+    queue_zone: Option<&'static str>,
+    zones: [Option<&'static str>; 5],
+    /// The round-trip times and lags that the first gateway of a pair measures, unless they are negligible.
+    rtts_ms: BTreeMap<(usize, usize), u64>,
+    lags_ms: BTreeMap<(usize, usize), u64>,
+    loads: BTreeMap<WorkerId, Load>,
     /// For each disconnected pair of gateways, the second at which their link was cut.
     cuts: BTreeMap<(usize, usize), u64>,
     /// Each gateway's total and failed requests per second.
@@ -76,6 +84,20 @@ impl Rig {
         since.map_or(0, |second| (self.second() - second) * 1_000) + 100
     }
 
+    /// Returns the round-trip time and lag that the gateway at index `me` measures for a peer.
+    fn replication(&self, me: usize, other: usize) -> PeerStatus {
+        let mut peer = status().peers.remove(0);
+        if let Some(rtt_ms) = self.rtts_ms.get(&(me, other)) {
+            peer.rtt_us = Some(rtt_ms * 1_000);
+        }
+        if let Some(lag_ms) = self.lags_ms.get(&(me, other)) {
+            peer.lag_ms = Some(*lag_ms);
+            peer.vector = Some("ahead".to_owned());
+            peer.digest = Some("other".to_owned());
+        }
+        peer
+    }
+
     /// Returns the local status of the gateway at index `me`, given the current cuts.
     fn status_of(&self, me: usize) -> Status {
         let peer = |other: usize| PeerStatus {
@@ -85,11 +107,13 @@ impl Rig {
             linked: self.silent_ms(me, other) < 3_000,
             left: self.left == Some(other),
             last_seen_ms: Some(self.silent_ms(me, other)),
-            ..status().peers.remove(0)
+            zone: self.zones[other].map(str::to_owned),
+            ..self.replication(me, other)
         };
         Status {
             name: NAMES[me].to_owned(),
             replica_id: ReplicaId(me as u128).to_string(),
+            zone: self.zones[me].map(str::to_owned),
             peers: (0..5).filter(|other| *other != me).map(peer).collect(),
             ..status()
         }
@@ -105,6 +129,7 @@ impl Rig {
             .into_iter()
             .map(Into::into)
             .collect();
+        summary.zone = self.zones[nth].map(Into::into);
         summary.routing = Some(self.stats[nth].clone());
         report.age_ms = self.silent_ms(0, nth);
         report
@@ -131,6 +156,7 @@ impl Rig {
             );
             self.results[nth].pack(
                 self.queue
+                    .filter(|_| self.queue_zone.is_none() || self.queue_zone == self.zones[nth])
                     .map(|it| Row::Queue("m".into(), it))
                     .into_iter()
                     .collect(),
@@ -164,6 +190,7 @@ impl Rig {
             self.count_requests();
             let view = MeshView {
                 gateways: (0..5).map(|nth| self.report_of(nth)).collect(),
+                loads: self.loads.clone(),
                 ..MeshView::default()
             };
             let (status, none) = (self.status_of(0), BTreeMap::new());

@@ -128,6 +128,7 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
 
     let mut results_table = Table::with_metrics(None);
     let mut groups_table = Table::new([]);
+    let mut labeled_methods = Vec::new();
     for point in points {
         let label = point.label();
         let methods: Vec<_> = point.results.iter().map(|sizing| &sizing.results).collect();
@@ -142,10 +143,12 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
         }
         results_table.add_whole_run(&label, &methods);
         groups_table.add_worker_groups(&format!("{label}: "), &methods);
+        labeled_methods.push((label, methods));
     }
     report.tables = [results_table, groups_table]
         .into_iter()
         .filter(Table::has_several_value_columns)
+        .chain(super::zones::table(&labeled_methods))
         .collect();
 
     let title = match goal {

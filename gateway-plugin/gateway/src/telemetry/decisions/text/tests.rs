@@ -14,6 +14,7 @@ fn candidate(worker: &str, predicted_tokens: u64, queued_tokens: u64) -> Candida
         evicted_tokens,
         delay_tokens: 128,
         busy_tokens: 0,
+        distance_tokens: None,
         score: queued_tokens + uncached_tokens + evicted_tokens + 128,
     }
 }
@@ -42,6 +43,8 @@ fn hit() -> DecisionView {
         queue_ms: 0,
         waited_for: None,
         chosen: candidate("w1", 11_264, 1_200),
+        zone: None,
+        is_remote: false,
         runners_up: vec![candidate("w0", 4_096, 300), candidate("w3", 0, 0)],
         shadow: None,
         view: IndexVersion {
@@ -92,6 +95,27 @@ compared   WORKER    CACHED    QUEUED  UNCACHED   EVICTED     DELAY      BUSY   
            the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait for a slot (busy)
 ";
     assert_eq!(shown(hit()), expected);
+}
+
+#[test]
+fn a_spillover_shows_the_zone_and_the_distance() {
+    let mut decision = hit();
+    decision.reason = "spillover".to_owned();
+    decision.zone = Some("us".to_owned());
+    decision.is_remote = true;
+    decision.chosen.distance_tokens = Some(1_000);
+    decision.chosen.score += 1_000;
+
+    let text = shown(decision);
+    for expected in [
+        "worker     w1 in the remote zone us, selected by",
+        "reason     the request left the gateway's zone, because",
+        "DELAY      BUSY  DISTANCE     SCORE\n",
+        "  128         0     1,000     3,298  selected\n",
+        "  128         0         0    10,358\n",
+    ] {
+        assert!(text.contains(expected), "no {expected:?} in\n{text}");
+    }
 }
 
 #[test]

@@ -1,0 +1,66 @@
+//! Validates zone names, and detects zone settings that are valid but probably not intended.
+//!
+//! A *zone* is a set of gateways and workers that are close to each other. Zones are always set explicitly. An unset
+//! zone matches every zone, so a forgotten setting silently makes distant workers count as local.
+
+use covey::ZoneName;
+
+use super::error::ConfigError;
+use super::settings::WorkerSettings;
+
+/// Validates the value of a `zone` setting. `setting` is the name that an error reports.
+pub(super) fn parse(setting: &str, name: Option<&str>) -> Result<Option<ZoneName>, ConfigError> {
+    let Some(name) = name else {
+        return Ok(None);
+    };
+
+    ZoneName::new(name).map(Some).map_err(|error| {
+        let problem = format!("{name:?} is not a zone: {error}; for example, use eu-west");
+        ConfigError::new(setting, problem)
+    })
+}
+
+/// Returns a warning if the gateway's zone and those of the `[[workers]]` entries do not seem to fit together.
+pub(super) fn warning(own: Option<&ZoneName>, entries: &[&WorkerSettings]) -> Option<String> {
+    let mut zones: Vec<&str> = entries
+        .iter()
+        .filter_map(|entry| entry.zone.as_deref())
+        .collect();
+    zones.sort_unstable();
+    zones.dedup();
+    if zones.is_empty() {
+        return None;
+    }
+
+    let listed = zones.join(", ");
+    let Some(own) = own else {
+        return Some(format!(
+            "the workers have zones ({listed}), but this gateway has none, so it treats all of them as local; \
+             set `zone` (--zone)"
+        ));
+    };
+
+    if let Some(entry) = entries.iter().find(|entry| entry.zone.is_none()) {
+        return Some(format!(
+            "{} has no zone, unlike other workers, so it counts as local in every zone; \
+             set `zone` in its [[workers]] entry",
+            entry.url
+        ));
+    }
+
+    if zones.contains(&own.as_str()) {
+        return None;
+    }
+    Some(format!(
+        "no listed worker is in this gateway's zone {own}, so all requests go to other zones ({listed}); \
+         if that is not intended, check the spelling of `zone` (--zone)"
+    ))
+}
+
+/// Describes where a worker is, as in "in zone eu".
+pub(crate) fn describe(zone: Option<&str>) -> String {
+    match zone {
+        Some(zone) => format!("in zone {zone}"),
+        None => "without a zone".to_owned(),
+    }
+}
