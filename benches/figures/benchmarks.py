@@ -276,10 +276,16 @@ def autoscaling(simulator):
 
 def zones(simulator):
     separate = [f"zone.{zone}.lists={zone}" for zone in ["us", "eu", "asia"]]
-    setups = {"Separate zones": separate, "Zones with spillover": [], "One pool that ignores zones": ["ignore_zones=true"]}
+    setups = {
+        "Separate zones": separate,
+        "Zones with spillover": [],
+        "One pool that ignores zones": ["ignore_zones=true"],
+    }
     fleets = [("offset", 27), ("offset", 33), ("offset", 36), ("equal", 33), ("equal", 36)]
     sweeps = {
-        name: [simulator.run(f"zones/{peaks}-peaks.toml", "covey", f"workers={size}", *settings) for peaks, size in fleets]
+        name: [
+            simulator.run(f"zones/{peaks}-peaks.toml", "covey", f"workers={size}", *settings) for peaks, size in fleets
+        ]
         for name, settings in setups.items()
     }
 
