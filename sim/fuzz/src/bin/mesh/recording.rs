@@ -297,6 +297,7 @@ fn new_node(name: &str, index: u64) -> Node {
     let config = NodeConfig {
         name: GatewayName::new(name).expect("the gateway name should be valid"),
         cluster: "c".to_owned(),
+        zone: None,
         key_id: HashKeyId(0),
         block_bytes: 256,
         placement_ttl_ms: 3_600_000,
