@@ -3,12 +3,14 @@
 //!
 //! One gateway never exceeds the limit, so a mesh never exceeds the limit times the number of gateways. A connected mesh
 //! exceeds the limit only by attempts that the granting gateway has not heard of yet. A gateway with reason to doubt its
-//! peers may always use its own share of the limit.
+//! peers may always use its own share of the limit. Requests that fill a worker from outside the mesh raise the limit.
 
 use super::Violation;
 
 /// How long a queued request must survive without a worker. The scheduler's grace period is 9 to 10 s.
 const GRACE_US_MIN: u64 = 8_500_000;
+/// The attempts that the gateways may have on a worker, per request that fills it from outside the mesh.
+const ATTEMPTS_PER_EXTERNAL: usize = 3;
 
 /// The attempts on a worker at the moment when a gateway starts another one.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +21,8 @@ pub(crate) struct Grant {
     pub(crate) local: usize,
     /// The other gateways' attempts that the granting gateway must have heard of.
     pub(crate) announced: usize,
+    /// The most sequences with which senders that the gateway does not know have recently filled the worker.
+    pub(crate) external: usize,
     pub(crate) gateways: usize,
     /// Whether the gateway's view is stale, or the engine's metrics can contradict what the peers announce.
     pub(crate) may_doubt_peers: bool,
@@ -27,7 +31,9 @@ pub(crate) struct Grant {
 impl Grant {
     /// Checks that gateway `name` was allowed to start the attempt.
     pub(crate) fn check(self, name: &str, worker: usize) -> Option<Violation> {
-        let limit = self.slots + (self.slots / 2).max(2);
+        let normal_limit = self.slots + (self.slots / 2).max(2);
+        let limit = normal_limit.max(self.external * ATTEMPTS_PER_EXTERNAL);
+
         let is_own_share = self.may_doubt_peers && self.local <= limit.div_ceil(self.gateways);
         if self.local + self.announced <= limit || is_own_share {
             return None;
@@ -81,6 +87,7 @@ mod tests {
                 slots: 8,
                 local,
                 announced,
+                external: 0,
                 gateways: 3,
                 may_doubt_peers,
             };

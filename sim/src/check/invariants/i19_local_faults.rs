@@ -4,7 +4,7 @@
 //! its peers experience. That it really uses the worker's free slots is checked by [`IdleWorker`] and in
 //! [`super::i16_queues`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use covey_router::workers::{Description, Ineligible};
@@ -94,8 +94,15 @@ impl IdleWorker {
 ///
 /// Under steady traffic, some update can be in transit at several checks in a row. So no gateway may stay ahead of the
 /// same peer for [`DISAGREEMENT_US_MAX`], and all of them must agree at once within [`AGREEMENT_US`].
+///
+/// Between zones, an update can be in transit at every check. A gateway is therefore ahead only if it has been so for the
+/// whole time that an update needs to reach the peer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UsageAgreement {
+    /// The longest one-way delay between zones, or 0 without zones.
+    zone_delay_us: u64,
+    /// The time and each gateway's refill time at the latest checks, which go back at least `zone_delay_us`.
+    recent: VecDeque<(u64, Vec<Duration>)>,
     checked_us: u64,
     /// The last check at which no gateway was too far ahead of any other.
     agreed_us: u64,
@@ -105,8 +112,10 @@ pub(crate) struct UsageAgreement {
 
 impl UsageAgreement {
     /// Starts tracking a bucket that the gateways last agreed on at the given time.
-    pub(crate) const fn new(agreed_us: u64) -> Self {
+    pub(crate) const fn new(agreed_us: u64, zone_delay_us: u64) -> Self {
         Self {
+            zone_delay_us,
+            recent: VecDeque::new(),
             checked_us: agreed_us,
             agreed_us,
             ahead_since_us: BTreeMap::new(),
@@ -122,11 +131,13 @@ impl UsageAgreement {
         connected_us: u64,
         now_us: u64,
     ) -> Option<Violation> {
+        self.record(refill_times, now_us);
+
         let previous = std::mem::take(&mut self.ahead_since_us);
-        for (gateway, &own_time) in refill_times.iter().enumerate() {
-            for (peer, &peer_time) in refill_times.iter().enumerate() {
+        for gateway in 0..refill_times.len() {
+            for peer in 0..refill_times.len() {
                 let pair = (gateway, peer);
-                if own_time > peer_time + Duration::from_secs(1) {
+                if self.is_ahead(gateway, peer) {
                     let since_us = previous.get(&pair).unwrap_or(&self.checked_us);
                     self.ahead_since_us.insert(pair, *since_us);
                 }
@@ -150,6 +161,28 @@ impl UsageAgreement {
             connected_us / 1_000
         );
         Some(Violation::new("I19", message))
+    }
+
+    fn record(&mut self, refill_times: &[Duration], now_us: u64) {
+        self.recent.push_back((now_us, refill_times.to_vec()));
+
+        while let Some((second_us, _)) = self.recent.get(1)
+            && second_us + self.zone_delay_us <= now_us
+        {
+            self.recent.pop_front();
+        }
+    }
+
+    /// Returns whether each recent refill time of `gateway` is more than a second longer than each one of `peer`.
+    fn is_ahead(&self, gateway: usize, peer: usize) -> bool {
+        let times_of = |node: usize| {
+            self.recent
+                .iter()
+                .filter_map(move |(_, times)| times.get(node).copied())
+        };
+
+        let shortest = times_of(gateway).min().unwrap_or_default();
+        times_of(peer).all(|time| shortest > time + Duration::from_secs(1))
     }
 }
 
@@ -184,6 +217,23 @@ mod tests {
         assert!(!is_found([7, 5], 1));
         assert!(!is_found([7, 9], 2));
         assert!(is_found([20, 22], 3));
+    }
+
+    #[test]
+    fn a_gateway_in_another_zone_may_lag_only_by_the_delay() {
+        // The tenant uses two seconds' allowance between checks, which are 100 ms apart.
+        let is_found = |lag_checks: u64| {
+            let mut agreement = UsageAgreement::new(0, 100_000);
+            (10..50).any(|check| {
+                let refill_times = [check, check - lag_checks].map(|n| Duration::from_secs(2 * n));
+                agreement
+                    .check(1, &refill_times, AGREEMENT_US, check * 100_000)
+                    .is_some()
+            })
+        };
+
+        assert!(!is_found(1));
+        assert!(is_found(2));
     }
 
     #[test]

@@ -38,10 +38,10 @@ const ZONE_DELAY_US_MAX: u64 = 150_000;
 /// The history that the scheduling invariants depend on.
 #[derive(Default)]
 pub(super) struct Monitor {
-    /// Whether messages between running gateways arrive within `propagation_us`, except in a partition.
+    /// Whether messages between running gateways arrive within [`Self::propagation_us`], except in a partition.
     has_timely_mesh: bool,
-    /// [`PROPAGATION_US`], plus the longest delay between the workers' zones.
-    propagation_us: u64,
+    /// The longest one-way delay between the workers' zones.
+    zone_delay_us: u64,
     /// When a gateway or a link between gateways was last out of order.
     mesh_fault_us: u64,
     /// When each gateway was last stopped or suspended.
@@ -52,8 +52,8 @@ pub(super) struct Monitor {
     unlisted_us: BTreeMap<usize, u64>,
     /// The workers that a gateway leaves idle while its peers cannot use them, by gateway and worker.
     idle_workers: BTreeMap<(usize, usize), IdleWorker>,
-    /// When a worker's slots were last full of requests from peers that a gateway has never met, by gateway and worker.
-    bypassed_us: BTreeMap<(usize, usize), u64>,
+    /// The load with which peers that a gateway has never met have recently filled a worker, by gateway and worker.
+    external_loads: BTreeMap<(usize, usize), ExternalLoad>,
     /// When each worker last had a request.
     busy_us: BTreeMap<usize, u64>,
     engine_loads: BTreeMap<usize, RecentLoad>,
@@ -72,6 +72,13 @@ struct Queued {
     wait: QueueWait,
     /// When the request's gateway last had a worker for it, whether busy or not.
     had_worker_us: Option<u64>,
+}
+
+#[derive(Default)]
+struct ExternalLoad {
+    sequences_max: usize,
+    /// When the gateway must have noticed that this load has ended.
+    expires_us: u64,
 }
 
 #[derive(Default)]
@@ -106,9 +113,14 @@ impl Monitor {
             has_timely_mesh: has_fast_links
                 && !confuses_membership
                 && (plan.nodes == 1 || plan.has_mesh()),
-            propagation_us: PROPAGATION_US + zone_delay_us,
+            zone_delay_us,
             ..Self::default()
         }
+    }
+
+    /// Returns the time within which all gateways must have heard of a change.
+    const fn propagation_us(&self) -> u64 {
+        PROPAGATION_US + self.zone_delay_us
     }
 }
 
@@ -269,7 +281,7 @@ impl World {
 
         let now_us = self.now_us;
         let is_settled = self.is_mesh_settled();
-        let propagation_us = self.monitor().propagation_us;
+        let propagation_us = self.monitor().propagation_us();
         let is_known = |other: &&InFlight| {
             let is_announced =
                 is_settled && other.node.is_some() && other.arrived_us + propagation_us <= now_us;
@@ -280,7 +292,7 @@ impl World {
 
         let name = self.owned_name(node);
         // The gateways agree until the tenant's first request, because it has no usage yet.
-        let agreement = UsageAgreement::new(self.now_us);
+        let agreement = UsageAgreement::new(now_us, self.monitor().zone_delay_us);
         let tenant = self
             .service()
             .monitor
@@ -335,17 +347,13 @@ impl World {
         let exchange = request.exchange.as_ref()?;
         let slots = exchange.worker()?.description().slots?;
 
-        // Clients that bypass the mesh raise the limit.
-        let bypassed_us = self.monitor().bypassed_us.get(&(node, worker));
-        if bypassed_us.is_some_and(|at_us| self.now_us < at_us + CORRECTION_US) {
-            return None;
-        }
-
+        let external_load = self.monitor().external_loads.get(&(node, worker));
         let misled_us = self.monitor().misled_us.get(&worker);
         let mut grant = Grant {
             slots: slots as usize,
             local: 0,
             announced: 0,
+            external: external_load.map_or(0, |load| load.sequences_max),
             gateways: self.slots.len(),
             may_doubt_peers: router.link().is_stale()
                 || service.group(worker).role == WorkerRole::Decode
@@ -363,7 +371,7 @@ impl World {
             } else if is_settled
                 // A gateway does not announce its attempts on a worker that it cannot reach (I19).
                 && attempt.node.is_some_and(|peer| self.has_reached(peer, worker, AGREEMENT_US))
-                && attempt.granted_us + self.monitor().propagation_us <= self.now_us
+                && attempt.granted_us + self.monitor().propagation_us() <= self.now_us
             {
                 grant.announced += 1;
             }
@@ -449,7 +457,7 @@ impl World {
         // Let the requests collect the reservations that this tick has granted.
         self.continue_woken();
         self.record_engine_loads();
-        self.record_bypassed_workers();
+        self.record_external_loads();
         self.record_cache_use();
         for node in 0..self.slots.len() {
             let Some(router) = self.router(node) else {
@@ -546,12 +554,15 @@ impl World {
 
     /// Records the workers that seem to be filled by clients that bypass the mesh. That is how a peer that a gateway has
     /// never met appears, and if the peer is cut off from the other zones, it sends all its requests to a few workers.
-    fn record_bypassed_workers(&mut self) {
+    fn record_external_loads(&mut self) {
         if !self.serving().zones.has_workers() {
             return;
         }
 
         let now_us = self.now_us;
+        let loads = &mut self.service().monitor.external_loads;
+        loads.retain(|_, load| now_us < load.expires_us);
+
         for node in 0..self.slots.len() {
             for worker in 0..self.plan.workers {
                 let is_stranger = |peer| peer != node && self.network.connection(node, peer) == 0;
@@ -563,8 +574,10 @@ impl World {
                     .sum();
 
                 if sequences >= self.serving().group(worker).engine.running_max {
-                    let monitor = &mut self.service().monitor;
-                    monitor.bypassed_us.insert((node, worker), now_us);
+                    let loads = &mut self.service().monitor.external_loads;
+                    let load = loads.entry((node, worker)).or_default();
+                    load.sequences_max = load.sequences_max.max(sequences);
+                    load.expires_us = now_us + CORRECTION_US;
                 }
             }
         }
@@ -832,7 +845,7 @@ impl World {
         let waited_us_min = if request.sent.request.is_followup {
             PASSED_OVER_US_MAX
         } else {
-            self.monitor().propagation_us
+            self.monitor().propagation_us()
         };
 
         request.awaits_first_attempt()
