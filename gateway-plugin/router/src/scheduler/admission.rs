@@ -553,6 +553,12 @@ impl Admission<'_> {
         let spillover = Spillover::new(self.context, &self.state.horizon);
         let passes = |remote: &Scored| limits == Limits::Ignored || rules.check(remote).is_ok();
 
+        if Spillover::would_retry_at_home(selection, best)
+            && let Some(remote) = spillover.find_remote(selection, passes)
+        {
+            return Some(remote);
+        }
+
         let is_attached = selection.has_conversation(best) || self.is_sticky(selection);
         match verdict {
             Err(hold) if hold.affinity_wait.is_none() => {

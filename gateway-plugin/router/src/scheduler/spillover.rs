@@ -4,6 +4,8 @@
 //! - A new conversation leaves if it would have to queue, or if every local worker is *saturated*: full, or about to miss
 //!   the SLO. It goes only to a remote worker that has *room*. The gap between these two levels keeps equally busy zones
 //!   from trading requests.
+//! - After a local worker has failed a request, its retry leaves too, if a remote worker has room. The rest of the zone
+//!   may be just as overloaded or broken, and a request has only a few attempts.
 //! - A queued request may take any remote worker that has room. After [`HOME_WAIT`], it may also take a busier one,
 //!   unless a request of the same or a higher rank waits in that worker's zone. Priorities and fair shares thus
 //!   remain mesh-wide (I16), while equal requests wait at home.
@@ -78,6 +80,17 @@ impl<'a> Spillover<'a> {
             let is_faster = self.relative_latency(workers.worker(remote.worker)) < latency_max;
             is_faster && remote.score < best.score && accepts(remote)
         })
+    }
+
+    /// Returns whether a local worker has just failed the request, and the `best` one for the retry is local as well.
+    pub(super) fn would_retry_at_home(selection: &Selection<'_>, best: &Scored) -> bool {
+        let is_local = |no| {
+            let worker = selection.workers.fleet.worker(no);
+            worker.is_some_and(|worker| !worker.is_remote())
+        };
+
+        let last_tried = selection.attempt.tried.last().copied();
+        last_tried.is_some_and(is_local) && is_local(best.worker)
     }
 
     /// Returns the best of a few remote workers that have room and that `accepts` agrees to.

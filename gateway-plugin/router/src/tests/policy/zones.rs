@@ -227,6 +227,29 @@ fn a_zone_without_a_healthy_worker_competes_for_the_others_until_it_recovers() {
 }
 
 #[test]
+fn a_retry_leaves_a_zone_that_has_more_failing_workers_than_the_request_has_attempts() {
+    const LOCAL_WORKERS: usize = 4;
+
+    for status in [429, 500, 503] {
+        let mut config = Config::new((0..=LOCAL_WORKERS).map(worker_spec).collect());
+        config.mesh.zone = zone(0);
+        for (engine, spec) in config.workers.iter_mut().enumerate() {
+            spec.zone = zone(engine / LOCAL_WORKERS);
+        }
+
+        let engines = Engine::serving(&["m"; LOCAL_WORKERS + 1]);
+        let mut cluster = Cluster::with_configs(vec![config], engines);
+        for engine in &mut cluster.engines[..LOCAL_WORKERS] {
+            engine.response = Response::Status(status);
+        }
+
+        cluster.send(1, &Call::new("retried"));
+        cluster.expect(1, "retried", 200);
+        assert_eq!(cluster.received("retried"), 2, "{status}");
+    }
+}
+
+#[test]
 fn an_unlisted_zone_gets_no_request_retry_or_cross_check() {
     for status in [400, 500, 503] {
         let mut cluster = zones_with(|gateway, config| {
