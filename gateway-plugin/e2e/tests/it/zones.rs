@@ -140,6 +140,10 @@ async fn a_worker_that_is_added_in_an_unlisted_zone_gets_no_prompts() {
     assert!(!lists(EU, "new-ap"));
     let readiness = fleet.gateways[EU].page("/readyz").await;
     assert!(!readiness.contains("new-ap"), "{readiness}");
+
+    // The ID is taken all the same.
+    let (code, text) = add(EU, &[&in_ap, "--zone=eu"]);
+    assert!(code == Some(2) && text.contains("another zone"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

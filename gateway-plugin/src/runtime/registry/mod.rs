@@ -104,6 +104,12 @@ impl Registry {
         if conflicts(&self.router.config().workers, &spec) {
             return reject("the ID or URL belongs to another worker");
         }
+        // The router does not know the workers that were added in zones that this gateway does not list.
+        if let Some(other) = state.added.get(&spec.id)
+            && other.spec.zone != spec.zone
+        {
+            return reject("the ID belongs to a worker in another zone; choose a different ID");
+        }
         if !is_zone_listed(&state.configured, &spec) {
             return reject(ZONE_NOT_LISTED);
         }
