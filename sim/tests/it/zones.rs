@@ -166,7 +166,10 @@ fn only_requests_that_cross_a_cut_before_it_is_detected_fail() {
             .worker
             .is_some_and(|worker| (worker < 2) != is_in_us)
     };
-    let failed: Vec<_> = requests.iter().filter(|it| it.has_failed()).collect();
+    let failed: Vec<_> = requests
+        .iter()
+        .filter(|request| request.has_failed())
+        .collect();
     assert!(!failed.is_empty(), "some streams should cross the cut");
     for request in failed {
         assert!(was_across_cut(request), "{request:?}");

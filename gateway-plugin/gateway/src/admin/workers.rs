@@ -319,7 +319,7 @@ pub(super) async fn serve_add(
         && spec.zone.is_none()
     {
         return invalid(format!(
-            "{worker} needs a zone, or it would get prompts from every zone; for this gateway's zone, add --zone {own_zone}"
+            "{worker} needs a zone, or it would get prompts from every zone; add --zone with the zone that it runs in (this gateway is in {own_zone})"
         ));
     }
     if matches!(config.protocol, ClientProtocol::Picker { .. }) && endpoint(&spec.url).is_none() {

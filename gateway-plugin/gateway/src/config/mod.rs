@@ -327,6 +327,9 @@ impl Config {
             ));
         }
 
+        let entries: Vec<_> = self.workers.entries().collect();
+        lines.extend(zones::summary(self.covey.mesh.zone.as_ref(), &entries));
+
         let models: Vec<_> = self.covey.models.iter().map(ModelName::as_str).collect();
         lines.push(match &models[..] {
             [] => "  models: as reported by the workers".to_owned(),

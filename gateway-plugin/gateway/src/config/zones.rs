@@ -22,12 +22,7 @@ pub(super) fn parse(setting: &str, name: Option<&str>) -> Result<Option<ZoneName
 
 /// Returns a warning if the gateway's zone and those of the `[[workers]]` entries do not seem to fit together.
 pub(super) fn warning(own: Option<&ZoneName>, entries: &[&WorkerSettings]) -> Option<String> {
-    let mut zones: Vec<&str> = entries
-        .iter()
-        .filter_map(|entry| entry.zone.as_deref())
-        .collect();
-    zones.sort_unstable();
-    zones.dedup();
+    let zones = listed_zones(entries);
     if zones.is_empty() {
         return None;
     }
@@ -55,6 +50,31 @@ pub(super) fn warning(own: Option<&ZoneName>, entries: &[&WorkerSettings]) -> Op
         "no listed worker is in this gateway's zone {own}, so all requests go to other zones ({listed}); \
          if that is not intended, check the spelling of `zone` (--zone)"
     ))
+}
+
+/// Says where the gateway is and where its prompts may go, or returns `None` if no worker has a zone.
+pub(super) fn summary(own: Option<&ZoneName>, entries: &[&WorkerSettings]) -> Option<String> {
+    let zones = listed_zones(entries);
+    if zones.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "  zones: this gateway is {}, and lists workers in {}",
+        describe(own.map(ZoneName::as_str)),
+        zones.join(", ")
+    ))
+}
+
+/// Returns the zones that the `[[workers]]` entries name, in ascending order.
+fn listed_zones<'a>(entries: &[&'a WorkerSettings]) -> Vec<&'a str> {
+    let mut zones: Vec<&str> = entries
+        .iter()
+        .filter_map(|entry| entry.zone.as_deref())
+        .collect();
+    zones.sort_unstable();
+    zones.dedup();
+    zones
 }
 
 /// Describes where a worker is, as in "in zone eu".

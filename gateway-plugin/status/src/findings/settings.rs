@@ -29,7 +29,13 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
     let mut settings: BTreeMap<(&str, Option<&str>), GatewaysByValue<'_>> = BTreeMap::new();
     for reporter in reporters {
         for (setting, value) in &reporter.stats.settings {
-            let zone = reporter.zone.filter(|_| setting == WORKERS_SETTING);
+            let may_differ_by_zone = setting == WORKERS_SETTING;
+            let zone = if may_differ_by_zone {
+                reporter.zone
+            } else {
+                None
+            };
+
             let values = settings.entry((setting, zone)).or_default();
             values.entry(value).or_default().push(reporter.name);
         }

@@ -52,7 +52,9 @@ pub(crate) fn rows(
 ) -> Vec<ZoneView> {
     let mut zones: BTreeMap<&str, ZoneView> = BTreeMap::new();
     for (index, gateway) in gateways.iter().enumerate() {
-        if let Some(name) = gateway.zone.as_deref().filter(|_| !gateway.left) {
+        if !gateway.left
+            && let Some(name) = gateway.zone.as_deref()
+        {
             let zone = zones.entry(name).or_default();
             zone.gateways += 1;
             zone.reachable_gateways += u64::from(links.reachable().contains(&index));

@@ -61,9 +61,10 @@ pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
         DEFAULT_WORKERS
     };
     let total = keys.workers.unwrap_or(default_total);
-    if total < assigned + unsized_groups || (unsized_groups == 0 && total != assigned) {
+    let needed = assigned + unsized_groups;
+    if total < needed || (unsized_groups == 0 && total != needed) {
         let problem = format!(
-            "the fleet has {total} workers, but its groups add up to {assigned}; correct or remove this key. Groups without a size split the remaining workers"
+            "the fleet has {total} workers, but its groups add up to {needed}; correct or remove this key. Groups without a size split the remaining workers, and need at least one each"
         );
         return Err(KeyError::new("workers", problem));
     }

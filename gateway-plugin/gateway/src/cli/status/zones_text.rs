@@ -17,9 +17,14 @@ pub(super) fn row(zone: &ZoneView) -> [String; 5] {
         format!("{} of {} eligible", zone.eligible_workers, zone.workers)
     };
 
+    let gateways = match zone.gateways {
+        0 => "none".to_owned(),
+        all => format!("{} of {all} reachable", zone.reachable_gateways),
+    };
+
     [
         zone.name.clone(),
-        format!("{} of {} reachable", zone.reachable_gateways, zone.gateways),
+        gateways,
         workers,
         zone.requests_per_s
             .map_or_else(|| "-".to_owned(), |rate| format!("{rate:.1}")),

@@ -69,6 +69,15 @@ fn discovered_workers_are_in_the_zone_of_their_service() {
 }
 
 #[test]
+fn the_summary_says_where_prompts_may_go() {
+    let config = with_workers("zone = 'eu'", &[US_SERVICE, EU_WORKER]).expect("valid");
+    contains(
+        &config.summary(),
+        &["this gateway is in zone eu, and lists workers in eu, us"],
+    );
+}
+
+#[test]
 fn an_id_in_two_zones_is_rejected() {
     let twin = "{ id = 'a', url = 'http://10.1.0.1:8000', zone = 'us' }";
     let error = with_workers("", &[EU_WORKER, twin]).expect_err("rejected");

@@ -154,13 +154,12 @@ impl Rig {
                     ..FinishedRequest::default()
                 },
             );
-            self.results[nth].pack(
-                self.queue
-                    .filter(|_| self.queue_zone.is_none() || self.queue_zone == self.zones[nth])
-                    .map(|it| Row::Queue("m".into(), it))
-                    .into_iter()
-                    .collect(),
-            );
+
+            let mut rows = Vec::new();
+            if self.queue_zone.is_none() || self.queue_zone == self.zones[nth] {
+                rows.extend(self.queue.map(|queue| Row::Queue("m".into(), queue)));
+            }
+            self.results[nth].pack(rows);
             self.stats[nth].batches = self.results[nth].last_batches();
         }
     }
