@@ -10,7 +10,7 @@ import { errorMessage } from './connection';
 import { Deriver, type Derived } from './derive';
 import type { EventView, MeshSnapshot } from './snapshot';
 
-export const SNAPSHOTS_MAX = 3600;
+const SNAPSHOTS_MAX = 3600;
 /** The size limit for all tables together. In a large fleet, one snapshot's tables take about 0.5 MB. */
 export const BYTES_MAX = 120_000_000;
 /** How far back tables should be available. Keyframes are used only if this many snapshots would not fit. */
@@ -20,7 +20,7 @@ export const KEYFRAME_MS = 10_000;
 /** The fraction of the size limit that keyframes may use. */
 const KEYFRAME_FRACTION = 0.6;
 /** A longer pause between live snapshots is drawn as a gap. */
-export const GAP_MS = 3500;
+const GAP_MS = 3500;
 
 type Tables = Pick<MeshSnapshot, 'gateways' | 'workers' | 'tenants' | 'models'>;
 const NO_TABLES: Tables = { gateways: [], workers: [], tenants: [], models: [] };

@@ -9,7 +9,7 @@ import { pathToFileURL } from 'node:url';
 import { requests, results } from './fake-answers.mjs';
 import { FakeMesh, recorded } from './fake-snapshots.mjs';
 
-export const POLICY =
+const POLICY =
   "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
 const TYPES = {
   '.html': 'text/html; charset=utf-8',

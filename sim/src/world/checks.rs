@@ -232,7 +232,7 @@ impl World {
     }
 
     /// Checks that no timestamp in a node's replica is ahead of the node's clock by more than the tolerated skew,
-    /// `EPS_MS` (clock rules b and c).
+    /// `CLOCK_SKEW_MS_MAX` (clock rules b and c).
     fn check_future_timestamps(&mut self, slot_index: usize) {
         let slot = &self.slots[slot_index];
         let Some(node) = slot.active_node() else {

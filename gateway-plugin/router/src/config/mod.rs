@@ -236,14 +236,6 @@ pub enum InvalidConfig {
     /// This setting cannot be changed without a restart.
     #[error("{0} cannot change while the gateway is running: revert the change, or restart")]
     NeedsRestart(&'static str),
-    /// A model name is empty, too long or not printable.
-    #[error("{0:?} is not a valid model name: use the name that its engines serve")]
-    ModelName(String),
-    /// A model's block size is out of range.
-    #[error(
-        "the block size is {0} tokens: use the engines' block size, from 1 to {BLOCK_UNITS_MAX}"
-    )]
-    BlockTokens(u32),
 }
 
 /// The protocol that transfers KV blocks from prefill workers to decode workers.
