@@ -44,6 +44,8 @@ pub(crate) struct Owners {
     pub(crate) local_gateways: usize,
     pub(crate) local_owners: usize,
     pub(crate) remote_owners: usize,
+    /// Whether the owners may be unable to publish that the worker has restarted. As many gateways again then step in.
+    pub(crate) may_need_help: bool,
 }
 
 impl Owners {
@@ -51,7 +53,12 @@ impl Owners {
     /// the message, as in "probe".
     pub(crate) fn check(self, job: &str, worker: usize) -> Option<Violation> {
         let local_places = self.local_gateways.min(OWNERS);
-        if self.local_owners >= local_places && self.remote_owners <= OWNERS - local_places {
+        let places = if self.may_need_help {
+            2 * OWNERS
+        } else {
+            OWNERS
+        };
+        if self.local_owners >= local_places && self.remote_owners <= places - local_places {
             return None;
         }
 
@@ -74,6 +81,7 @@ mod tests {
                 local_gateways,
                 local_owners,
                 remote_owners,
+                may_need_help: false,
             };
             owners.check("probe", 0).is_some()
         };
