@@ -199,13 +199,18 @@ fn record_sse_line(timeline: &mut Timeline, line: &[u8], at_s: f64) -> Result<()
         bail!("/v1/completions: {:.200}", event["error"].to_string());
     }
 
+    let usage = &event["usage"];
+    if let Some(tokens) = usage["prompt_tokens_details"]["cached_tokens"].as_u64() {
+        timeline.cached_tokens = tokens;
+    }
+
     // Without a reported count, assume one token per event. A token's text can be empty, so an empty event counts too,
     // unless it only carries the finish reason.
     let choice = &event["choices"][0];
     let has_token =
         choice.is_object() && (choice["finish_reason"].is_null() || choice["text"] != "");
     let previous = timeline.outputs.last().map_or(0, |output| output.tokens);
-    let tokens = match event["usage"]["completion_tokens"].as_u64() {
+    let tokens = match usage["completion_tokens"].as_u64() {
         Some(reported) => reported as u32,
         None if has_token => previous.saturating_add(1),
         None => previous,

@@ -18,6 +18,8 @@ pub struct Timeline {
     pub sent_s: f64,
     /// The stream's events in arrival order. Empty only if a background request was cancelled before its first token.
     pub outputs: Vec<Output>,
+    /// The number of cached prompt tokens, or 0 if the engine does not report it.
+    pub cached_tokens: u64,
 }
 
 /// A stream event that delivered at least one new token.
