@@ -299,21 +299,27 @@ impl FairQueue {
         if let Some(first) = first
             && first.priority >= tenant.priority_min
         {
-            if self.leading_class.replace(first.priority_min) != Some(first.priority_min) {
-                self.lifts.forget_floor();
-            }
-
-            let lightest = self.virtual_time(first.key).unwrap_or(QueueTime::MIN);
-            self.lifts
-                .on_arrival(tenant.id, usage_of(tenant.id), lightest, now);
+            self.raise_floor(&first);
+            self.lifts.on_arrival(tenant.id, usage_of(tenant.id), now);
         }
 
         if let Some(named) = tenant.named_id
             && let Some(key) = self.by_key.get_mut(&tenant.id)
             && let Some(&(lightest, _)) = key.tenants.first()
         {
-            key.lifts.on_arrival(named, usage_of(named), lightest, now);
+            key.lifts.raise_floor(lightest);
+            key.lifts.on_arrival(named, usage_of(named), now);
         }
+    }
+
+    /// Records the lightest waiting key, whose ticket is the `first` in the queue, for the lifts of later arrivals.
+    pub(super) fn raise_floor(&mut self, first: &Ticket) {
+        if self.leading_class.replace(first.priority_min) != Some(first.priority_min) {
+            self.lifts.forget_floor();
+        }
+
+        let lightest = self.virtual_time(first.key).unwrap_or(QueueTime::MIN);
+        self.lifts.raise_floor(lightest);
     }
 
     /// Returns the virtual time for the `usage` of `id`, which is either the API key `key` or one of its named tenants.

@@ -29,10 +29,13 @@ pub(super) struct Lifts {
 }
 
 impl Lifts {
-    /// Lifts an arriving competitor with this `usage`, given the virtual time of the `lightest` waiting one.
-    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, lightest: QueueTime, now: QueueTime) {
+    /// Records the virtual time of the `lightest` waiting competitor.
+    pub(super) fn raise_floor(&mut self, lightest: QueueTime) {
         self.floor = self.floor.max(lightest);
+    }
 
+    /// Lifts an arriving competitor with this `usage` towards the floor.
+    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, now: QueueTime) {
         let missing = (1.0 - CREDIT_SHARE) * usage_at(self.floor, now) - usage;
         if missing <= self.lift(id, now).max(1.0) {
             return;

@@ -464,6 +464,7 @@ impl Queue {
             .retain(|_, place| now.instant < place.expires_at);
         let mut peers = std::mem::take(&mut self.peers);
         let mut has_any_changed = false;
+        let mut has_other_zone_changed = false;
 
         for (replica_id, mut gone) in
             peers.extract_if(.., |replica_id, _| !registers.contains_key(replica_id))
@@ -479,6 +480,7 @@ impl Queue {
             if has_changed {
                 self.read_head(peer, register, now);
                 horizon.adopt(&peer.head.estimates);
+                has_other_zone_changed |= !peer.head.zone.matches(self.zone);
             }
             if has_changed || peer.skipped_until.is_some() {
                 self.merge_tickets(*replica_id, peer, now.instant);
@@ -489,6 +491,14 @@ impl Queue {
         self.peers = peers;
         if has_any_changed {
             self.read_virtual_times();
+        }
+
+        // Arrivals keep the floor of the lifts up to date, but another zone's tenants never arrive here.
+        if has_other_zone_changed {
+            let first = self.all.in_order().next().copied();
+            if let Some(first) = first {
+                self.all.raise_floor(&first);
+            }
         }
     }
 
