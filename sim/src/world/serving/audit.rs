@@ -224,7 +224,7 @@ impl World {
     }
 
     /// Checks a request's removal from a wait list. The request only learns of it when it is polled, so the requests
-    /// that have joined the list in between do not count.
+    /// that have joined the list since it was woken do not count, unless it was awake before they pushed it out.
     fn check_pushed_out(
         &self,
         request_id: usize,
@@ -239,8 +239,12 @@ impl World {
             }) => *poll,
             Some(_) | None => u64::MAX,
         };
-        let occupancy = self.contested_occupancy(request_id, node, router, until_poll);
-        occupancy[kind as usize].check_pushed_out(self.slots[node].name.as_str())
+
+        let check_until = |until_poll| {
+            let occupancy = self.contested_occupancy(request_id, node, router, until_poll);
+            occupancy[kind as usize].check_pushed_out(self.slots[node].name.as_str())
+        };
+        check_until(until_poll).and(check_until(u64::MAX))
     }
 
     /// Like [`Self::occupancy`] for all requests up to a poll, but finds the heaviest tenant among those asleep.

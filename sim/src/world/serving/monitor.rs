@@ -552,23 +552,25 @@ impl World {
         }
     }
 
-    /// Records the workers that seem to be filled by clients that bypass the mesh. That is how a peer that a gateway has
-    /// never met appears, and if the peer is cut off from the other zones, it sends all its requests to a few workers.
+    /// Records the workers that seem to be filled by clients that bypass the mesh. That is how a peer appears to a gateway
+    /// that has never met it.
     fn record_external_loads(&mut self) {
-        if !self.serving().zones.has_workers() {
-            return;
-        }
-
         let now_us = self.now_us;
         let loads = &mut self.service().monitor.external_loads;
         loads.retain(|_, load| now_us < load.expires_us);
 
         for node in 0..self.slots.len() {
+            let strangers: Vec<usize> = (0..self.slots.len())
+                .filter(|&peer| peer != node && self.network.connection(node, peer) == 0)
+                .collect();
+            if strangers.is_empty() {
+                continue;
+            }
+
             for worker in 0..self.plan.workers {
-                let is_stranger = |peer| peer != node && self.network.connection(node, peer) == 0;
                 let sequences: usize = self
                     .attempts_on(worker)
-                    .filter(|request| request.node.is_some_and(is_stranger))
+                    .filter(|request| request.node.is_some_and(|peer| strangers.contains(&peer)))
                     .map(|request| self.serving().clients.plan(&request.sent).form)
                     .map(|form| form.actual_sequences() as usize)
                     .sum();
