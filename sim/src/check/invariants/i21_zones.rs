@@ -44,7 +44,7 @@ pub(crate) struct Owners {
     pub(crate) local_gateways: usize,
     pub(crate) local_owners: usize,
     pub(crate) remote_owners: usize,
-    /// Whether the owners may be unable to publish that the worker has restarted. As many gateways again then step in.
+    /// Whether the owners may be unable to publish that the worker has restarted. Two more gateways then step in.
     pub(crate) may_need_help: bool,
 }
 

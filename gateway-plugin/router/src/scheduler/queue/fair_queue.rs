@@ -103,7 +103,7 @@ pub(crate) struct FairQueue {
     duplicates: BTreeMap<Ticket, usize>,
     /// The API keys' lifts. They last until the queue is empty.
     lifts: Lifts,
-    /// The class of the first ticket at the latest lift.
+    /// The class of the first ticket when the floor of the lifts was last raised.
     leading_class: Option<i32>,
     len: usize,
     needing_headroom: usize,
