@@ -553,24 +553,27 @@ impl World {
     }
 
     /// Records the workers that seem to be filled by clients that bypass the mesh. That is how a peer appears to a gateway
-    /// that has never met it.
+    /// that has never met it, and to all gateways once it has left the mesh and is finishing its requests.
     fn record_external_loads(&mut self) {
         let now_us = self.now_us;
         let loads = &mut self.service().monitor.external_loads;
         loads.retain(|_, load| now_us < load.expires_us);
 
+        let mut requests = self.serving().in_flight.values();
+        let has_departed_gateway = requests.any(|request| request.node.is_none());
+
         for node in 0..self.slots.len() {
             let strangers: Vec<usize> = (0..self.slots.len())
                 .filter(|&peer| peer != node && self.network.connection(node, peer) == 0)
                 .collect();
-            if strangers.is_empty() {
+            if strangers.is_empty() && !has_departed_gateway {
                 continue;
             }
 
             for worker in 0..self.plan.workers {
                 let sequences: usize = self
                     .attempts_on(worker)
-                    .filter(|request| request.node.is_some_and(|peer| strangers.contains(&peer)))
+                    .filter(|request| request.node.is_none_or(|peer| strangers.contains(&peer)))
                     .map(|request| self.serving().clients.plan(&request.sent).form)
                     .map(|form| form.actual_sequences() as usize)
                     .sum();
