@@ -46,10 +46,11 @@ trap clean_up EXIT
 # Usage: section PAGE HEADING. Prints the section's code blocks as a shell script. A block that starts with a file name
 # in a comment becomes a command that writes that file.
 section() {
-  awk -v heading="## $2" '
+  awk -v heading="$2" '
     /^```/ && is_block { if (is_file) print "EOF"; is_block = is_file = is_code = 0; next }
     /^```/ { is_block = 1; is_code = is_wanted && $0 == "```sh"; first = NR + 1; next }
-    !is_block && /^## / { is_wanted = $0 == heading }
+    !is_block && /^##+ / && length($1) <= level { is_wanted = 0 }
+    !is_block && /^##+ / && $0 == $1 " " heading { is_wanted = 1; level = length($1) }
     is_wanted && !is_code && NR == first && /^# [a-z]+\.[a-z]+$/ { print "cat > " $2 " << '\''EOF'\''"; is_file = 1 }
     is_code || is_file { print; found = 1 }
     END { exit !found }' "$root/$1" || fail "$1 has no commands under \"$2\""
@@ -124,7 +125,7 @@ covey() {
 }
 EOF
     section README.md "One gateway" | grep '^covey-sim worker'
-    section README.md "Enable mesh mode"
+    section README.md "A mesh of two gateways"
     echo "until_output assets/ curl --silent http://127.0.0.1:9080/"
   } > readme.sh
 
