@@ -22,7 +22,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
-use covey_mesh::status::Phase;
 use covey_mesh_net::{Mesh, Secrets};
 use covey_prompt::{Api, Request, Tenant, Work};
 use covey_router::workers::Drain;
@@ -57,7 +56,8 @@ pub struct Member {
     pub(crate) subscribers: Arc<subscribers::Context>,
     /// Signalled when the workers, their KV event sources or the settings change.
     changes: watch::Sender<()>,
-    has_joined: AtomicBool,
+    /// Set by [`peers::watch`].
+    has_joined: Arc<AtomicBool>,
     /// Keeps running after [`Self::leave`], because requests may still be queued.
     _ticker: JoinSet<()>,
     tasks: Mutex<JoinSet<()>>,
@@ -99,7 +99,7 @@ impl Member {
             workers: Arc::new(HostedWorkers::new(&node.router, config, &runtime.handle)),
             subscribers: Arc::new(subscribers::Context::new(&node.router, &node.mesh, inbox)),
             changes,
-            has_joined: AtomicBool::new(false),
+            has_joined: Arc::default(),
             _ticker: ticker,
             tasks: Mutex::default(),
             node,
@@ -113,7 +113,8 @@ impl Member {
         member.spawn(supervise("peer status", {
             let router = Arc::clone(member.router());
             let mesh = member.mesh().clone();
-            move || peers::watch(Arc::clone(&router), mesh.clone())
+            let has_joined = Arc::clone(&member.has_joined);
+            move || peers::watch(Arc::clone(&router), mesh.clone(), Arc::clone(&has_joined))
         }));
         Ok(member)
     }
@@ -295,16 +296,7 @@ impl Member {
     /// Returns whether the gateway has synced with the mesh at least once. Until then, requests are routed by load.
     #[must_use]
     pub fn has_joined(&self) -> bool {
-        let is_usable = || match self.mesh().basic_status().phase {
-            Phase::Joining => false,
-            Phase::Clean => true,
-            // A gateway that was cut off during its initial copy serves with what it has.
-            Phase::Dirty => self.router().link().view().is_complete(),
-        };
-        if !self.has_joined.load(Ordering::Relaxed) && is_usable() {
-            self.has_joined.store(true, Ordering::Relaxed);
-        }
-        self.has_joined.load(Ordering::Relaxed)
+        self.has_joined.load(Ordering::Acquire)
     }
 
     /// Returns whether the gateway has joined the mesh, and the mesh knows all of its healthy workers.

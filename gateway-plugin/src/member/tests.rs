@@ -106,6 +106,17 @@ fn members_share_placements_and_see_only_their_own_workers() {
     expect_matches(&one, PROMPT, &[("b", 96)]);
 }
 
+/// A gateway that has met no peer assumes a partition. Its first requests must not be routed on that assumption.
+#[test]
+fn a_member_knows_its_peer_as_soon_as_it_is_ready() {
+    let one = start("one", None);
+    let two = start("two", Some(&one));
+
+    let view = two.router().link().view();
+    assert!(!view.is_partitioned());
+    assert_eq!(view.gateways(), 2);
+}
+
 #[test]
 fn a_follow_up_at_another_member_matches_the_prompt_and_the_output() {
     let one = start("one", None);
