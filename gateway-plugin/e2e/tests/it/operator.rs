@@ -91,7 +91,7 @@ async fn a_replica_that_lost_an_update_is_diverged_and_the_diff_names_the_holder
 #[tokio::test(flavor = "multi_thread")]
 async fn a_diff_without_a_response_names_the_address_and_exits_with_2() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let one = Process::start(&worker, &["--test-hooks"]).await;
+    let one = Process::with_test_hooks(&worker).await;
     until("it is ready", || is(&one, 0, "converged")).await;
     let (code, text) = result(&diff(&one, &one, &[]));
     assert!(

@@ -127,6 +127,15 @@ impl Process {
         .await
     }
 
+    /// Starts a gateway with `--test-hooks`. It ignores `COVEY_BINARY`, because only debug builds have the hooks.
+    pub(crate) async fn with_test_hooks(worker: &FakeWorker) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_covey-under-test"));
+        command.env_clear();
+
+        let settings = Self::settings("gateway", &[worker.url()]).with(&["--test-hooks"]);
+        Self::launch(command, &settings).await
+    }
+
     /// Starts `count` gateways named g0, g1, and so on, and waits until they are all connected to each other.
     pub(crate) async fn members(mesh: &Mesh, count: usize, settings: &Settings) -> Vec<Self> {
         let mut members = Vec::new();
