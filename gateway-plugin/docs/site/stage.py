@@ -6,6 +6,7 @@ Linked source files and folders also become pages, so that the site does not dep
 import os
 import re
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -52,6 +53,17 @@ def with_staged_links(text, folder, page):
     return re.sub(r"(?<=\]\()[^:#)\s]+(?=[#)])", replace, text)
 
 
+def source_names(folder):
+    """Lists a folder's entries in order, without those that Git ignores, such as build output."""
+    names = {entry.name for entry in folder.iterdir()}
+
+    # This fails and prints no names if nothing is ignored, or if the sources are not in a repository.
+    command = ["git", "check-ignore", "--", *names]
+    ignored = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout
+
+    return sorted(names - set(ignored.splitlines()))
+
+
 def markdown(path, page):
     if path.suffix == ".md":
         # The comments are for the tests, and can contain code blocks.
@@ -61,7 +73,7 @@ def markdown(path, page):
     front_matter = "---\nsearch: {exclude: true}\nhide: [toc]\n---\n"
     head = f"{front_matter}# {path.name}\n\n`{path.relative_to(ROOT)}` in the repository:\n\n"
     if path.is_dir():
-        entries = "".join(f"- [`{entry.name}`]({entry.name})\n" for entry in sorted(path.iterdir()))
+        entries = "".join(f"- [`{name}`]({name})\n" for name in source_names(path))
         return head + with_staged_links(entries, path, page)
     return f"{head}`````{path.suffix[1:]}\n{path.read_text().rstrip()}\n`````\n"
 
