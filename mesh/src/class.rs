@@ -8,14 +8,14 @@
 pub enum Class {
     /// New ops and load updates, which are latency-sensitive.
     Push,
-    /// Version vectors, summaries, requests, and replies to pulls.
+    /// Version vectors, summaries and requests. They are small, and double as heartbeats.
     Control,
-    /// Bulk data from repair sessions and state transfers. Has the lowest priority.
+    /// Bulk data: pulled ops, repair sessions and state transfers. Has the lowest priority.
     Repair,
 }
 
 impl Class {
-    /// All classes, highest priority first.
+    /// All classes.
     pub const ALL: [Self; 3] = [Self::Push, Self::Control, Self::Repair];
 
     /// Returns the name used in metrics and logs.

@@ -3,7 +3,7 @@
 //!
 //! The generator is seeded, so the same seed and inputs always produce the same outputs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
@@ -13,7 +13,7 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::class::Class;
 use crate::input::MonoTime;
-use crate::limits::{CLOCK_SKEW_MS_MAX, Sizes};
+use crate::limits::{CATCH_UP_LAG_MS, CLOCK_SKEW_MS_MAX, Sizes};
 use crate::observe::mesh_event::MeshEvent;
 use crate::observe::summary::Counters;
 use crate::output::{NewReplicaId, Output};
@@ -32,6 +32,8 @@ pub(crate) struct Context {
     pub(crate) counters: Counters,
     /// Whether the node has stopped replicating to wait for a new replica ID.
     pub(crate) is_halted: bool,
+    /// How many frames of bulk data were queued on each link.
+    pub(crate) bulk_sent: BTreeMap<ReplicaId, u64>,
     rng: ChaCha8Rng,
     outbox: VecDeque<Output>,
 }
@@ -45,6 +47,7 @@ impl Context {
             sizes: Sizes::default(),
             counters: Counters::default(),
             is_halted: false,
+            bulk_sent: BTreeMap::new(),
             rng: ChaCha8Rng::seed_from_u64(seed),
             outbox: VecDeque::new(),
         }
@@ -83,6 +86,11 @@ impl Context {
 
     /// Encodes and queues a message.
     pub(crate) fn send(&mut self, to: ReplicaId, class: Class, message: &Message) {
+        debug_assert_eq!(message.is_bulk(), class == Class::Repair);
+        if message.is_bulk() {
+            *self.bulk_sent.entry(to).or_default() += 1;
+        }
+
         self.send_frame(to, class, message.encode());
     }
 
@@ -121,6 +129,11 @@ impl Context {
     /// Returns whether a timestamp is further ahead of the local clock than the tolerated skew.
     pub(crate) const fn is_future(&self, timestamp: Timestamp) -> bool {
         timestamp.hlc.ms() > self.wall.0.saturating_add(CLOCK_SKEW_MS_MAX)
+    }
+
+    /// Returns whether a gateway that still lacks an op with this timestamp is catching up.
+    pub(crate) const fn is_old(&self, timestamp: Timestamp) -> bool {
+        timestamp.hlc.ms() + CATCH_UP_LAG_MS < self.wall.0
     }
 
     /// Returns the time `delay_ms` from now, with ±12.5 % jitter.

@@ -37,6 +37,7 @@
 //!
 //! Labels such as I9, P4 and R7 refer to the numbered invariants and rules in `gateway-plugin/docs/protocol.md`.
 
+mod bulk;
 pub mod class;
 mod clock;
 mod context;

@@ -23,12 +23,12 @@ pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 pub const FRAME_BYTES_TARGET: usize = 32 * 1024;
 /// How many bytes of pushes the node encodes while handling one input. The rest waits for the next turn.
 pub const PUSH_BYTES_PER_TURN: usize = 256 * 1024;
-/// The byte budget for replying to one pull.
-pub const PULL_BYTES_MAX: usize = 256 * 1024;
+/// The size of the first reply to a pull. It doubles for as long as more ops remain, as in TCP's slow start.
+pub(crate) const PULL_BYTES_MIN: usize = 32 * 1024;
+/// The size at which the reply to a pull stops growing. It equals what QUIC can have in flight on one stream.
+pub const PULL_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of logs of each kind that one pull can request.
 pub(crate) const PULL_LOGS_MAX: usize = 128;
-/// Maximum number of chains in a content request.
-pub(crate) const CONTENT_REQUEST_MAX: usize = 64;
 /// Maximum number of gateway log positions in an exchange, at 24 bytes each. The rest go in the next exchange.
 pub(crate) const REPLICA_IDS_PER_FRAME: usize = 1_024;
 /// Maximum number of feed positions in an exchange. The rest go in the next exchange.
@@ -64,8 +64,14 @@ pub const PERIODIC_REPAIR_MS: u64 = 60_000;
 
 /// How long to wait before pulling missing ops, in case their push is still in transit.
 pub(crate) const PULL_GRACE_MS: u64 = 60;
-/// How long to wait before retrying a pull or content request. Pulls also wait at least two round trips.
+/// How long to wait before repeating a request that did not help, or two round trips if that is longer.
 pub const RETRY_MS: u64 = 400;
+/// Another peer is asked if a pull stalls for this long, or for eight round trips if that is longer.
+pub(crate) const PULL_TIMEOUT_MS: u64 = 1_000;
+/// A gateway that lacks ops of this age is catching up, and bandwidth then matters more than latency.
+pub(crate) const CATCH_UP_LAG_MS: u64 = 1_000;
+/// The longest time that one frame of bulk data may take to arrive. A slower link counts as stalled.
+pub(crate) const BULK_FRAME_MS_MAX: u64 = 30_000;
 /// How many bytes of applied gateway ops are retained to serve pulls.
 pub const LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How many bytes of applied feed ops are retained to serve pulls.
@@ -78,17 +84,15 @@ pub const LOG_AGE_MS: u64 = 120_000;
 pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of logs of each kind. Beyond this, logs known only from peers' reports are ignored.
 pub(crate) const LOGS_MAX: usize = 16_384;
-/// If a log makes no progress for this long, its held ops are dropped and pulled again.
+/// Held ops are dropped if their log makes no progress for this long, and no linked peer can fill its gap.
 pub(crate) const HELD_AGE_MS: u64 = 5_000;
 /// Maximum number of local events that are queued while the gateway joins.
 pub const WAITING_MAX: usize = 4_096;
-/// Maximum number of ops that are queued for blocked peers.
-pub(crate) const PUSH_QUEUE_MAX: usize = 8_192;
+/// How many bytes of ops are queued for blocked peers.
+pub(crate) const PUSH_QUEUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of replica IDs in a version vector. The oldest are pruned first (P14).
 pub const REPLICA_IDS_MAX: usize = 4_096;
-/// How long received chain content is kept while waiting for the op that uses it.
-pub(crate) const STAGED_TTL_MS: u64 = 5_000;
-/// Maximum number of chain content chunks that can wait for their ops.
+/// Maximum number of received chunks that can wait for the op or repair reply that uses them.
 pub(crate) const STAGED_MAX: usize = 16_384;
 
 // --- Peers ---
@@ -354,7 +358,7 @@ const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) < FRAME_BYTES_MAX 
 // length prefixes of the ops.
 const _: () = {
     let ops = FRAME_BYTES_TARGET + FRAME_BYTES_TARGET / 8 + OP_BYTES_MAX;
-    let content = FRAME_BYTES_TARGET + 30 + 8 * (RUN_BLOCKS_MAX as usize);
+    let content = 30 + 8 * (RUN_BLOCKS_MAX as usize);
     let loads = LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) + REGISTER_BYTES_MAX + REGISTER_ROW_BYTES;
     let row = PENDING_ROW_BYTES + NAME_BYTES_MAX + 8 * PENDING_HASHES_PER_WORKER_MAX;
     assert!(ops + content + loads + PENDING_BYTES_PER_FRAME + row + 2_048 < FRAME_BYTES_MAX);

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
+use crate::bulk::BulkProgress;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{
@@ -53,6 +54,7 @@ pub(crate) struct Peer {
     /// Whether the peer has accepted this gateway. Until it does, it ignores our requests.
     pub(crate) has_accepted_us: bool,
     pub(crate) sent: SentVersionVector,
+    pub(crate) bulk: BulkProgress,
 }
 
 /// A difference between the local replica and a peer's.
@@ -102,7 +104,9 @@ impl Peer {
 
     /// Returns whether the peer can be asked to act as a donor.
     pub(crate) fn is_available(&self, now: MonoTime) -> bool {
-        self.has_accepted_us && self.avoid_until.is_none_or(|until| until <= now)
+        self.has_accepted_us
+            && self.avoid_until.is_none_or(|until| until <= now)
+            && !self.bulk.is_starved(now)
     }
 
     pub(crate) fn phase(&self) -> Option<Phase> {
@@ -276,6 +280,13 @@ impl Members {
             .unwrap_or(RETRY_MS)
     }
 
+    /// Returns whether bulk data from this node has yet to reach `peer`, as far as the peer has reported.
+    pub(crate) fn is_delivering_bulk(&self, ctx: &Context, peer: ReplicaId) -> bool {
+        let sent = ctx.bulk_sent.get(&peer).copied().unwrap_or(0);
+        self.get(peer)
+            .is_some_and(|peer| peer.bulk.acknowledged < sent)
+    }
+
     /// Returns when the next exchange with any peer is due.
     pub(crate) fn next_exchange_at(&self) -> Option<MonoTime> {
         self.exchange_schedule.first().map(|(at, _)| *at)
@@ -313,7 +324,8 @@ impl Members {
 
     /// Returns the peers that are due for an exchange, and schedules their following exchange.
     ///
-    /// A node whose state is not changing passes its next `heartbeat`, which is used instead of the regular period.
+    /// A node whose state is not changing passes its next `heartbeat`, which is used instead of the regular period. A
+    /// peer that is waiting for bulk data keeps the regular period, so that it can tell a slow link from a stalled node.
     pub(crate) fn take_due_exchanges(
         &mut self,
         ctx: &mut Context,
@@ -328,8 +340,10 @@ impl Members {
         due.sort_unstable();
 
         for peer in &due {
-            let next_at =
-                heartbeat.unwrap_or_else(|| ctx.jittered_deadline(self.exchange_period_ms()));
+            let next_at = match heartbeat {
+                Some(heartbeat) if !self.is_delivering_bulk(ctx, *peer) => heartbeat,
+                _ => ctx.jittered_deadline(self.exchange_period_ms()),
+            };
             self.schedule_exchange(*peer, next_at);
         }
         due

@@ -63,7 +63,7 @@ use crate::phase::Phase;
 use crate::repair::Repair;
 use crate::version_vector::{VersionVector, decode_positions, encode_positions};
 use crate::wire::{
-    Content, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, Trimmed,
+    ContentReply, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, PullEnd,
 };
 use crate::workers::Workers;
 
@@ -518,6 +518,7 @@ impl Node {
             .on_link_down(&mut self.ctx, &mut self.logs, replica_id);
         self.logs.forget_peer(replica_id);
         self.members.remove(replica_id);
+        self.ctx.bulk_sent.remove(&replica_id);
     }
 
     /// Handles a report from the failure detector. A peer's load only counts while the peer is live.
@@ -559,18 +560,12 @@ impl Node {
     /// Runs each component's periodic work: retries, timeouts, feed ownership and expiry.
     fn maintain(&mut self) {
         self.check_clock_skew();
+        self.logs.apply_all_held(&mut self.ctx);
+        self.request_missing();
+
         let Self {
             ctx, logs, members, ..
         } = self;
-
-        // Catch up on ops. A joining node does not pull, because it gets its initial state through repair.
-        logs.apply_all_held(ctx);
-        logs.retry_content_requests(ctx, &members.accepted());
-        if self.repair.has_joined() {
-            logs.pull(ctx, members.retry_timeout_ms(), |worker| {
-                self.events.is_fetching(worker)
-            });
-        }
         if self.repair.is_partial
             && !self
                 .observer
@@ -598,6 +593,19 @@ impl Node {
             self.workers.trim(ctx.now);
             self.observer.trim(ctx.now, members.accepted());
         }
+    }
+
+    /// Asks peers for the ops and block hashes that this node is missing.
+    fn request_missing(&mut self) {
+        let Self {
+            ctx, logs, members, ..
+        } = self;
+
+        // A joining node does not pull, because it gets its initial state through repair.
+        if self.repair.has_joined() {
+            logs.pull(ctx, members, |worker| self.events.is_fetching(worker));
+        }
+        logs.resolve_missing_content(ctx, members);
     }
 
     /// Sends peers this gateway's summary if the regular one is due or something notable changed.
@@ -815,11 +823,16 @@ impl Node {
     /// A peer is *accepted* once it has sent an exchange with the right cluster name. Until then, only exchanges and
     /// refusals are processed.
     fn on_received(&mut self, from: ReplicaId, frame: &Bytes) {
-        if self.members.get(from).is_none() {
+        let Some(peer) = self.members.peers.get_mut(&from) else {
             return;
+        };
+
+        let decoded = Message::decode(frame);
+        if decoded.as_ref().is_ok_and(Message::is_bulk) {
+            peer.bulk.on_frame(self.ctx.now);
         }
 
-        match Message::decode(frame) {
+        match decoded {
             Ok(Message::Exchange(exchange)) => {
                 self.on_exchange(from, &exchange);
                 self.observer
@@ -860,32 +873,41 @@ impl Node {
             Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
 
             // Our ops may build on outdated saved state (P17). The peer will ask again.
-            Message::Pull(_) | Message::TransferRequest(_) if repair.withholds_state() => {}
+            Message::Pull(_) if repair.withholds_state() => {
+                ctx.send(from, Class::Repair, &Message::PullEnd(PullEnd::default()));
+            }
+            Message::TransferRequest(_) if repair.withholds_state() => {}
 
-            Message::Ops(frame) => self.on_ops(from, *frame),
+            Message::Ops(frame) | Message::PulledOps(frame) => self.on_ops(from, *frame),
             Message::Pull(pull) => {
                 if !logs.on_pull(ctx, from, &pull) {
                     ctx.reject_frame(from);
                 }
             }
-            Message::Trimmed(trimmed) => self.on_trimmed(from, &trimmed),
+            Message::PullEnd(end) => self.on_pull_end(from, &end),
             Message::ContentRequest(request) => {
-                if !logs.on_content_request(ctx, from, &request) {
+                if !logs.on_content_request(ctx, members, from, request) {
                     ctx.reject_frame(from);
                 }
             }
-            Message::Content(content) => self.on_content(from, &content),
+            Message::ContentReply(reply) => self.on_content_reply(from, &reply),
 
             Message::RepairRequest(request) => {
                 // Chunks that are already waiting go first, so that repair sessions cannot starve state transfers.
                 self.events.send_chunks(ctx, &mut repair.donor.budget);
                 repair.on_request(ctx, logs, members, from, &request);
             }
+            Message::RepairContent(content) => {
+                repair.on_content(from, content.chunks.len());
+                if let Err(error) = logs.stage_chunks(ctx.now, &content.chunks) {
+                    ctx.reject_frame_at(from, error.offset);
+                }
+            }
             Message::RepairReply(reply) => repair.on_reply(ctx, logs, members, from, &reply),
             Message::RepairDeferred(deferral) => {
                 repair.on_deferred(ctx, logs, members, from, &deferral);
             }
-            Message::RepairEnd(end) => repair.on_end(members, from, &end),
+            Message::RepairEnd(end) => repair.on_end(logs, members, from, &end),
 
             Message::TransferRequest(request) => self.events.on_request(ctx, logs, from, &request),
             Message::TransferChunk(chunk) => self.events.on_chunk(ctx, logs, from, &chunk),
@@ -912,40 +934,39 @@ impl Node {
             return ctx.reject_frame(from);
         }
 
-        if let Err(error) = self.logs.on_ops(ctx, from, frame) {
-            ctx.reject_frame_at(from, error.offset);
+        match self.logs.on_ops(ctx, from, frame) {
+            Ok(()) => self.logs.resolve_missing_content(ctx, &self.members),
+            Err(error) => ctx.reject_frame_at(from, error.offset),
         }
     }
 
-    /// Handles a peer's reply that it no longer retains the ops we pulled. Gateway logs fall back to a repair session,
-    /// and feeds to a full state transfer.
-    fn on_trimmed(&mut self, from: ReplicaId, trimmed: &Trimmed) {
+    /// Handles the end of a peer's reply to a pull. If the peer no longer retains the missing ops, gateway logs fall
+    /// back to a repair session, and feeds to a full state transfer.
+    fn on_pull_end(&mut self, from: ReplicaId, end: &PullEnd) {
         let Self { ctx, logs, .. } = self;
-        let Some(missing) = logs.on_trimmed(from, trimmed) else {
+        let Some(missing) = logs.on_pull_end(from, end) else {
             return ctx.reject_frame(from);
         };
 
         if !missing.replica_ids.is_empty() {
             self.repair
-                .on_trimmed(ctx, logs, &self.members, from, missing.replica_ids);
+                .on_trimmed(ctx, logs, &self.members, &missing.replica_ids);
         }
         for worker in missing.feeds {
             self.events.fetch_feed(ctx, worker, from);
         }
+
+        if end.has_more {
+            self.request_missing();
+        }
     }
 
-    /// Handles chain content, the block hashes that ops refer to. Falls back to a repair session if the peer cannot
-    /// supply hashes that an op needs.
-    fn on_content(&mut self, from: ReplicaId, content: &Content) {
+    /// Handles block hashes that this node requested. Falls back to a repair session if the peer cannot supply them.
+    fn on_content_reply(&mut self, from: ReplicaId, reply: &ContentReply) {
         let Self { ctx, logs, .. } = self;
-        self.repair.on_content(from, content.chunks.len());
-
-        match logs.on_content(ctx, from, content) {
-            Ok(needs_repair) => {
-                if needs_repair {
-                    self.repair.start(ctx, logs, from, RepairReason::Unresolved);
-                }
-            }
+        match logs.on_content_reply(ctx.now, reply) {
+            Ok(true) => self.repair.start(ctx, logs, from, RepairReason::Unresolved),
+            Ok(false) => logs.resolve_missing_content(ctx, &self.members),
             Err(error) => ctx.reject_frame_at(from, error.offset),
         }
     }
@@ -973,6 +994,7 @@ impl Node {
             return;
         };
         let last_received = peer.last_exchange;
+        let bulk_received = peer.bulk.received;
 
         let (positions, positions_version) =
             vector.replica_ids_since(peer.sent.replica_ids, REPLICA_IDS_PER_FRAME);
@@ -1010,7 +1032,8 @@ impl Node {
             watermark: vector.watermark().into(),
             replica_ids: ByteBuf::from(encode_positions(positions)),
             feeds,
-            content: self.logs.content.acks_for(to),
+            bulk_sent: self.ctx.bulk_sent.get(&to).copied().unwrap_or(0),
+            bulk_received,
             reads_events: self.events.can_read_any(),
             is_leaving: self.workers.has_left,
             zone: self.config.zone.as_ref().map(ZoneName::to_string),
@@ -1060,7 +1083,6 @@ impl Node {
         if !self.compare_vectors(from, &positions, &exchange.feeds) {
             return self.ctx.reject_frame(from);
         }
-        self.logs.content.on_acks(from, exchange.content);
         self.compare_digests(from);
     }
 
@@ -1095,6 +1117,7 @@ impl Node {
             self.pace.record_activity(now);
         }
 
+        peer.bulk.on_exchange(now, exchange);
         peer.last_exchange = Some(LastExchange {
             received_at: now,
             mono_us: exchange.mono_us,
@@ -1159,7 +1182,6 @@ impl Node {
         self.members.schedule_exchange(from, self.ctx.now);
         self.members.has_accepted_any_peer = true;
         self.members.refused_by_cluster = None;
-        self.logs.content.add_peer(from);
         self.observer.has_changes = true;
 
         // Report misconfigurations that do not prevent replication.
@@ -1217,6 +1239,11 @@ impl Node {
                 return true;
             }
 
+            // A peer that caught up through repair or through other peers will not pull from us again.
+            if writer == ctx.replica_id && seq == logs.vector.seq(writer) {
+                logs.set_catching_up(from, false);
+            }
+
             if logs.vector.is_behind(writer, seq) {
                 logs.gateways.record_claim(ctx.now, from, &writer, seq);
             } else {
@@ -1264,7 +1291,9 @@ impl Node {
         };
         let is_stuck = peer.track_divergence(digests, self.ctx.now);
 
-        if is_mismatch || (is_stuck && !self.waits_for_clock()) {
+        let is_waiting =
+            || self.waits_for_clock() || self.logs.is_catching_up(&self.ctx, &self.members);
+        if is_mismatch || (is_stuck && !is_waiting()) {
             self.repair
                 .on_mismatch(&mut self.ctx, &self.logs, &self.members, from);
         }

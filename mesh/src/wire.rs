@@ -46,10 +46,12 @@ pub(crate) enum Message {
     OtherCluster(OtherCluster),
     Ops(Box<Ops>),
     Pull(Pull),
-    Trimmed(Trimmed),
+    PulledOps(Box<Ops>),
+    PullEnd(PullEnd),
     ContentRequest(ContentRequest),
-    Content(Content),
+    ContentReply(ContentReply),
     RepairRequest(RepairRequest),
+    RepairContent(RepairContent),
     RepairReply(Box<RepairReply>),
     RepairDeferred(RepairDeferred),
     RepairEnd(RepairEnd),
@@ -86,8 +88,10 @@ pub(crate) struct Exchange {
     pub replica_ids: ByteBuf,
     /// The feed positions that changed.
     pub feeds: Vec<FeedRow>,
-    /// Acknowledges the last [`Content::serial`] that arrived in each traffic class.
-    pub content: [u64; 3],
+    /// How many frames of bulk data the sender has queued on this link.
+    pub bulk_sent: u64,
+    /// How many frames of bulk data the sender has received on this link.
+    pub bulk_received: u64,
     /// Whether the sender can subscribe to KV events, which it must in order to own feeds.
     pub reads_events: bool,
     /// Whether the sender is shutting down gracefully.
@@ -185,40 +189,61 @@ impl FeedRow {
     }
 }
 
-/// A push, or the reply to a pull. A push batches everything that changed during the push delay.
+/// A push, or part of the reply to a pull. A push batches everything that changed during the push delay.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ops {
     /// The gateway that wrote `ops`.
     pub replica_id: Id,
     /// The sequence number of the first op in `ops`.
     pub first: u64,
-    /// Consecutive encoded ops from the writer's log.
-    pub ops: Vec<ByteBuf>,
+    /// Consecutive ops from the writer's log.
+    pub ops: Vec<OpRow>,
     /// Encoded feed ops, each of which includes its position.
     pub feeds: Vec<ByteBuf>,
     /// The sender's load registers that changed.
     pub loads: Vec<LoadRow>,
     /// Changes to the sender's pending prompts, to be applied in order.
     pub pending: Vec<PendingRow>,
-    /// The block hashes that `ops` refer to and that the receiver lacks.
-    pub content: Content,
     /// The sender's named registers that changed.
     #[serde(default)]
     pub registers: Vec<RegisterRow>,
 }
 
-/// Chain content: the block hashes of the prompts that ops refer to.
+impl Ops {
+    /// Returns whether the frame carries neither ops nor soft state.
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+            && self.feeds.is_empty()
+            && self.loads.is_empty()
+            && self.pending.is_empty()
+            && self.registers.is_empty()
+    }
+
+    /// Appends a row that belongs to the op with sequence number `seq`.
+    pub(crate) fn add_row(&mut self, seq: u64, row: OpRow) {
+        if self.ops.is_empty() {
+            self.first = seq;
+        }
+        self.ops.push(row);
+    }
+}
+
+/// An op from a gateway's log, with the block hashes that it adds to the replica.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Content {
-    /// The frame's traffic class, as an index into [`Class::ALL`](crate::class::Class::ALL).
-    pub class: u8,
-    /// Increases with each frame that carries content, and is acknowledged in exchanges. 0 if `chunks` is empty.
-    pub serial: u64,
-    pub chunks: ByteBuf,
-    /// When replying to a [`ContentRequest`], a copy of its `tips`.
-    pub requested: ByteBuf,
-    /// The requested tips whose chains the sender does not have.
-    pub unknown: ByteBuf,
+pub(crate) struct OpRow {
+    /// The encoded op. Empty in the rows that precede an op whose new hashes take several chunks.
+    pub op: ByteBuf,
+    /// How many blocks at the end of the op's chain were new to its writer.
+    pub new_blocks: u32,
+    /// One encoded chunk of those blocks' hashes. Empty if there are none, or if the sender no longer stores them.
+    pub chunk: ByteBuf,
+}
+
+impl OpRow {
+    /// Returns the row's approximate size in a frame.
+    pub(crate) fn bytes(&self) -> usize {
+        self.op.len() + self.chunk.len()
+    }
 }
 
 /// The sender's load on a worker.
@@ -269,26 +294,45 @@ pub(crate) struct PendingRow {
 /// Requests the ops that follow the given positions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Pull {
-    /// Position rows with the last op that the sender applied from each log.
+    /// Position rows with the last op that the sender has from each log.
     pub replica_ids: ByteBuf,
     pub feeds: Vec<FeedRow>,
+    /// The size at which the reply ends. Its last op may exceed this limit.
+    pub bytes_max: u64,
 }
 
-/// Replies to a [`Pull`] for ops that the sender no longer retains.
+/// Ends the reply to a [`Pull`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Trimmed {
-    /// Position rows with the last op that the sender applied from each log.
-    pub replica_ids: ByteBuf,
-    pub feeds: Vec<FeedRow>,
+pub(crate) struct PullEnd {
+    /// Whether some of the requested ops did not fit in the reply.
+    pub has_more: bool,
+    /// Position rows with the sender's head in each log whose requested ops it no longer retains.
+    pub trimmed_logs: ByteBuf,
+    /// The sender's head in each feed whose requested ops it no longer retains.
+    pub trimmed_feeds: Vec<FeedRow>,
 }
 
-/// Requests chain content.
+/// Requests the next chunk of a chain's block hashes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ContentRequest {
-    /// The last block of each chain, as 28-byte rows of path ID, depth and tags.
-    pub tips: ByteBuf,
-    /// Asks for the chains from their roots, because an earlier reply built on content that the requester lacks.
-    pub resend: bool,
+    /// The chain's last block, as a 28-byte row of path ID, depth and tags.
+    pub tip: ByteBuf,
+    /// How many leading blocks of the chain the sender has.
+    pub after: u32,
+}
+
+/// The reply to a [`ContentRequest`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ContentReply {
+    pub request: ContentRequest,
+    /// The encoded chunk. Empty if the sender does not have the chain.
+    pub chunk: ByteBuf,
+}
+
+/// Block hashes that the next [`RepairReply`] refers to.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RepairContent {
+    pub chunks: ByteBuf,
 }
 
 /// A request from the receiver of a repair session to its donor.
@@ -309,6 +353,9 @@ pub(crate) struct RepairReply {
     pub vector: ByteBuf,
     /// Position rows for ops that the donor's state reflects but its version vector does not count yet (P5).
     pub targets: ByteBuf,
+    /// The donor's digest as 16 big-endian bytes.
+    #[serde(with = "serde_bytes")]
+    pub digest: [u8; 16],
     /// Whether another reply follows without a request.
     #[serde(rename = "more")]
     pub has_more: bool,
@@ -372,6 +419,18 @@ impl From<Id> for ReplicaId {
 }
 
 impl Message {
+    /// Returns whether the message is bulk data, which travels in [`Class::Repair`](crate::class::Class::Repair).
+    pub(crate) const fn is_bulk(&self) -> bool {
+        matches!(
+            self,
+            Self::PulledOps(_)
+                | Self::PullEnd(_)
+                | Self::RepairContent(_)
+                | Self::RepairReply(_)
+                | Self::TransferChunk(_)
+        )
+    }
+
     /// Encodes the message as a frame: the little-endian wire version, then the envelope.
     ///
     /// One encoding serves all peers, because a link to an older peer only has to replace the version number.

@@ -477,7 +477,7 @@ impl Chains {
 pub struct ChainChunk {
     /// The tip of a prefix that the peer already has.
     pub base: Tip,
-    /// The hashes that follow `base`. They all come from one run.
+    /// The hashes that follow `base`, at most [`RUN_BLOCKS_MAX`] of them.
     pub hashes: Vec<BlockHash>,
 }
 
@@ -501,11 +501,27 @@ pub struct MissingContent {
 /// Sending chains to peers. A placement carries only a tip, so a peer needs the chain's hashes (its *content*) before
 /// it can apply the placement.
 impl Chains {
+    /// Returns how many leading blocks of the chain up to `end` some worker's cache holds. Every replica that has
+    /// applied the same ops stores these blocks too.
+    #[must_use]
+    pub fn covered_depth(&self, end: BlockRef) -> u32 {
+        let covered = self.last_known(end, &|run| self.run(run).covered_depth());
+        covered.depth
+    }
+
+    /// Returns a chain's hashes after depth `after`, up to and including the block `end`, in as few chunks as possible.
+    pub fn chunks_after(&self, after: u32, end: BlockRef) -> impl Iterator<Item = ChainChunk> + '_ {
+        let starts = (after..end.depth).step_by(RUN_BLOCKS_MAX as usize);
+        starts.map(move |start| ChainChunk {
+            base: self.tip(self.ancestor(end, start)),
+            hashes: self.hashes_after(start, self.ancestor(end, start + RUN_BLOCKS_MAX)),
+        })
+    }
+
     /// Returns the deepest block on the path to `end` that a peer already has.
     ///
     /// `peer_depth` returns the depth up to which the peer has a run, or 0 if it has none of the run.
-    #[must_use]
-    pub fn last_known(&self, end: BlockRef, peer_depth: &dyn Fn(RunId) -> u32) -> BlockRef {
+    fn last_known(&self, end: BlockRef, peer_depth: &dyn Fn(RunId) -> u32) -> BlockRef {
         for block in self.ascend(end) {
             let depth = block.depth.min(peer_depth(block.run));
             if depth > self.start(block.run) {
@@ -518,8 +534,8 @@ impl Chains {
         BlockRef::ROOT
     }
 
-    /// Returns the part of the chain up to `end` that a peer lacks, as one chunk per run. See [`Self::last_known`] for
-    /// `peer_depth`.
+    /// Returns the part of the chain up to `end` that a peer lacks, as one chunk per run. `peer_depth` returns the
+    /// depth up to which the peer has a run, or 0 if it has none of the run.
     ///
     /// The result is limited to `bytes_max`, except that the first chunk is always included to guarantee progress.
     #[must_use]

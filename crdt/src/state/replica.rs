@@ -376,13 +376,6 @@ impl Replica {
         Ok((end, self.shared.chains.prepare(end)))
     }
 
-    /// Pins the chain that ends at `tip` until [`Self::release`] is called. Returns `None` if the chain is not stored.
-    pub fn retain(&mut self, tip: Tip) -> Option<BlockRef> {
-        let end = self.shared.chains.resolve(tip)?;
-        self.shared.chains.pin(end);
-        Some(end)
-    }
-
     /// Unpins a chain, so that it can be garbage-collected once no holder covers it.
     pub fn release(&mut self, end: BlockRef) {
         self.shared.chains.unpin(end);

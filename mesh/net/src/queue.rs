@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use covey_mesh::class::Class;
-use covey_mesh::limits::PUSH_BYTES_PER_TURN;
+use covey_mesh::limits::{PULL_BYTES_MAX, PUSH_BYTES_PER_TURN};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -60,12 +60,17 @@ const BATCH_BYTES: usize = 64 * 1024;
 const PUSH_BYTES_MAX: usize = 3 << 19;
 const _: () = assert!(PUSH_BYTES_MAX / 4 > PUSH_BYTES_PER_TURN + PUSH_BYTES_PER_TURN / 4);
 
+/// The bulk queue's size limit. Bulk data is only sent on request, so the queue needs room for one reply to a pull,
+/// which may end with an op of a megabyte, and for the replies of one repair session and of all state transfers.
+const BULK_BYTES_MAX: usize = 4 * PULL_BYTES_MAX;
+
 impl SendQueue {
     /// Returns the size limit for a traffic class's queue.
     pub(crate) const fn bytes_max(class: Class) -> usize {
         match class {
             Class::Push => PUSH_BYTES_MAX,
-            Class::Control | Class::Repair => 1 << 20,
+            Class::Control => 1 << 20,
+            Class::Repair => BULK_BYTES_MAX,
         }
     }
 

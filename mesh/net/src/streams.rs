@@ -264,7 +264,7 @@ impl Streams {
                 .collect();
             stream.write_all_chunks(&mut chunks).await?;
 
-            // Push is the only class that the node pauses under backpressure.
+            // Only pushes need this signal. Bulk data is sent on request, so its receiver sets the pace.
             if batch.is_writable && class == Class::Push {
                 let writable = Event::Writable {
                     link: self.id,

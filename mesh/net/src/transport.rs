@@ -38,9 +38,10 @@ const UNI_STREAMS: u32 = 6;
 const BI_STREAMS: u32 = 1;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const RECEIVE_WINDOW_BYTES: u32 = 3 << 20;
-/// The limit on unacknowledged bytes per connection. It is small, so that any backlog stays in the per-class send
-/// queues, where priorities still apply.
-const SEND_WINDOW_BYTES: u64 = 1 << 20;
+/// The limit on unacknowledged bytes per connection. quinn ignores priorities when it hands out this window, so it is
+/// larger than what pushes and bulk data can fill together. Heartbeats then never have to wait for it.
+const SEND_WINDOW_BYTES: u64 = RECEIVE_WINDOW_BYTES as u64;
+const _: () = assert!(RECEIVE_WINDOW_BYTES > 2 * STREAM_WINDOW_BYTES);
 /// The initial congestion window, sized for one second of a busy gateway's updates. While the window is full, quinn
 /// sends only probes with exponential backoff, and no acknowledgements. If both sides filled their windows during a
 /// brief outage, they could stay silent for twice its length.

@@ -125,7 +125,8 @@ impl Fetch {
         let Some(sender) = members.get(self.from) else {
             return true;
         };
-        now.since_ms(self.progress_at) >= sender.stall_timeout_ms(TRANSFER_TIMEOUT_MS)
+        sender.bulk.stalled_ms(now, self.progress_at)
+            >= sender.stall_timeout_ms(TRANSFER_TIMEOUT_MS)
     }
 }
 
@@ -447,8 +448,13 @@ impl Events {
         logs: &mut Logs,
         members: &Members,
     ) {
-        self.exports
-            .retain(|_, export| ctx.now.since_ms(export.last_request_at) < EXPORT_TTL_MS);
+        self.exports.retain(|(receiver, _), export| {
+            // The receiver cannot request another chunk while the previous one is still on its way.
+            if export.requested_offset.is_none() && members.is_delivering_bulk(ctx, *receiver) {
+                export.last_request_at = ctx.now;
+            }
+            ctx.now.since_ms(export.last_request_at) < EXPORT_TTL_MS
+        });
 
         let stalled = self
             .fetches

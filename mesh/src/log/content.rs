@@ -1,441 +1,402 @@
-//! [`ContentRecord`]: tracks which block hashes each peer already has, so that they are sent only once per link.
+//! Transfers *content*, the block hashes that ops and repair replies refer to.
 //!
-//! A prompt is a *chain* of block hashes, and these hashes are the chain's *content*. The replica's chain store is a
-//! prefix tree whose nodes are *runs* of consecutive blocks. A block's *depth* is its distance from the root. For each
-//! run, the record stores the depth up to which each peer has it.
+//! A prompt is a *chain* of block hashes, and an op only identifies the chain's last block, its *tip*. The replica keeps
+//! the hashes in a prefix tree, the *chain store*, whose nodes are *runs* of consecutive blocks. Hashes travel in
+//! *chunks*, each of which extends a prefix that the receiver must already have.
 //!
-//! Every frame with content has a serial number, which the peer acknowledges per traffic class. Until then, only later
-//! frames of the same class can rely on that content, because frames of other classes might overtake it.
+//! An op carries exactly the hashes that were new to its writer (R10). The writer got the others from earlier ops, and
+//! every gateway receives those ops too. Each hash therefore reaches a peer once, however many gateways serve the
+//! conversation, and nobody has to track what a peer has.
 //!
-//! Content is forgotten once no worker caches it, because peers free it soon afterwards. The record is only an
-//! optimization: if it is wrong, the peer requests what it lacks.
+//! A receiver can still lack an op's prefix: the earlier op is in another log and has not arrived yet, or the prefix was
+//! evicted here during a partition. The log then waits while the receiver requests the prefix from a peer.
 
-use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use covey_crdt::chain::{ChainChunk, Tags, Tip};
 use covey_crdt::change::{BlockRef, Change, RunId};
+use covey_crdt::codec::{DecodeError, decode_chunks, encode_chunks};
+use covey_crdt::hash::PathId;
 use covey_crdt::id::ReplicaId;
+use covey_crdt::op::Op;
 use covey_crdt::table::Table;
-use smallvec::SmallVec;
+use covey_crdt::timestamp::Timestamp;
+use serde_bytes::ByteBuf;
 
-use super::peer_set::PeerSet;
+use super::Logs;
 use crate::class::Class;
+use crate::context::Context;
+use crate::input::MonoTime;
+use crate::limits::{BULK_FRAME_MS_MAX, STAGED_MAX};
+use crate::members::Members;
+use crate::observe::mesh_event::MeshEvent;
+use crate::wire::{ContentReply, ContentRequest, Message, OpRow, RepairContent, RowReader};
 
-/// The acknowledgement state of one link. Both arrays are indexed by traffic class.
-#[derive(Clone, Copy, Debug)]
-struct LinkState {
-    replica_id: ReplicaId,
-    /// The last serial number that the peer acknowledged.
-    acked: [u64; 3],
-    /// The last serial number received from the peer.
-    received: [u64; 3],
-}
-
-/// Identifies a frame that carried content.
-#[derive(Clone, Copy, Debug)]
-struct FrameId {
-    class: Class,
-    serial: u64,
-}
-
-/// Records that `peers` have a run up to `depth`, along with all the blocks that lead to it.
-#[derive(Clone, Copy, Debug)]
-struct KnownPrefix {
-    depth: u32,
-    peers: PeerSet,
-    /// The frame that carries the content, until all of `peers` have acknowledged it.
-    in_flight: Option<FrameId>,
-}
-
-/// The known prefixes of one run, deepest first.
-type KnownPrefixes = SmallVec<[KnownPrefix; 1]>;
-
-/// Inserts a prefix into a run's list, keeping the list sorted.
-fn insert_prefix(prefixes: &mut KnownPrefixes, mut new: KnownPrefix) {
-    // Keep each peer only in its deepest acknowledged prefix, so that the list stays short as the run grows.
-    if new.in_flight.is_none() {
-        for old in prefixes.iter_mut().filter(|old| old.in_flight.is_none()) {
-            match old.depth.cmp(&new.depth) {
-                Ordering::Greater => new.peers -= old.peers,
-                Ordering::Equal => new.peers |= std::mem::take(&mut old.peers),
-                Ordering::Less => old.peers -= new.peers,
-            }
-        }
-        prefixes.retain(|old| !old.peers.is_empty());
-    }
-
-    if !new.peers.is_empty() {
-        let index = prefixes.partition_point(|old| old.depth > new.depth);
-        prefixes.insert(index, new);
-    }
-}
-
-fn remove_peers(prefixes: &mut KnownPrefixes, peers: PeerSet) {
-    for prefix in prefixes.iter_mut() {
-        prefix.peers -= peers;
-    }
-    prefixes.retain(|prefix| !prefix.peers.is_empty());
-}
-
-/// The chain content that each peer is believed to have.
+/// The content that is being sent or received apart from ops.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ContentRecord {
-    /// The links, indexed by their bit in a [`PeerSet`]. `None` marks a free bit.
-    links: Vec<Option<LinkState>>,
-    bit_by_peer: Table<ReplicaId, usize>,
-    runs: Table<RunId, KnownPrefixes>,
-    /// The serial number and run of each prefix that awaits acknowledgement, oldest first.
-    unacked: VecDeque<(u64, RunId)>,
-    last_serial: u64,
+pub(crate) struct Content {
+    /// The ends of received chunks, with their arrival times. Each stays pinned in the chain store for a while, so that
+    /// the op or repair reply that uses it can follow.
+    staged: VecDeque<(MonoTime, BlockRef)>,
+    /// The prefix that each blocked gateway log is waiting for.
+    missing: BTreeMap<ReplicaId, MissingPrefix>,
+    /// For each peer that this node is repairing, the depth up to which the session has sent each run.
+    sent_depths: BTreeMap<ReplicaId, Table<RunId, u32>>,
 }
 
-impl ContentRecord {
-    /// Starts tracking a peer, and assigns it the lowest free bit. The node's peer limit ensures that there is one.
-    pub(crate) fn add_peer(&mut self, replica_id: ReplicaId) {
-        let link = Some(LinkState {
-            replica_id,
-            acked: [0; 3],
-            received: [0; 3],
-        });
+/// The block hashes without which a log's next op cannot be applied.
+#[derive(Clone, Copy, Debug)]
+struct MissingPrefix {
+    tip: Tip,
+    op_timestamp: Timestamp,
+    op_sender: ReplicaId,
+    /// How many leading blocks have arrived in replies.
+    received_depth: u32,
+    /// How often the next chunk has been requested.
+    attempts: u32,
+    retry_at: MonoTime,
+}
 
-        if let Some(free_bit) = self.links.iter().position(Option::is_none) {
-            self.bit_by_peer.insert(replica_id, free_bit);
-            self.links[free_bit] = link;
-        } else {
-            self.bit_by_peer.insert(replica_id, self.links.len());
-            self.links.push(link);
+impl Content {
+    /// Records that the next op in the log of `writer` needs the chain that ends at `tip`.
+    pub(super) fn wait_for(
+        &mut self,
+        writer: ReplicaId,
+        tip: Tip,
+        op_timestamp: Timestamp,
+        op_sender: ReplicaId,
+    ) {
+        if self.missing.get(&writer).is_some_and(|old| old.tip == tip) {
+            return;
         }
+
+        let prefix = MissingPrefix {
+            tip,
+            op_timestamp,
+            op_sender,
+            received_depth: 0,
+            attempts: 0,
+            retry_at: MonoTime::default(),
+        };
+        self.missing.insert(writer, prefix);
     }
 
-    /// Stops tracking a peer and frees its bit.
-    pub(crate) fn remove_peer(&mut self, peer: ReplicaId) {
-        if let Some(&bit) = self.bit_by_peer.get(&peer) {
-            self.invalidate_all(peer);
-            self.bit_by_peer.remove(&peer);
-            self.links[bit] = None;
+    pub(super) fn stop_waiting(&mut self, writer: ReplicaId) {
+        self.missing.remove(&writer);
+    }
+
+    /// Sends the chunks for a repair reply, in as many frames as needed. Returns their size in bytes.
+    pub(crate) fn send_for_repair(
+        &mut self,
+        ctx: &mut Context,
+        to: ReplicaId,
+        chunks: Vec<(BlockRef, ChainChunk)>,
+    ) -> usize {
+        let sent_depths = self.sent_depths.entry(to).or_default();
+        let mut chunks = chunks.into_iter().peekable();
+        let mut total_bytes = 0;
+
+        while chunks.peek().is_some() {
+            let mut frame_chunks = Vec::new();
+            let mut frame_bytes = 0;
+            while frame_bytes < ctx.sizes.frame_bytes
+                && let Some((chunk_end, chunk)) = chunks.next()
+            {
+                sent_depths.insert(chunk_end.run, chunk_end.depth);
+                frame_bytes += chunk.bytes();
+                frame_chunks.push(chunk);
+            }
+
+            total_bytes += frame_bytes;
+            let chunks = ByteBuf::from(encode_chunks(&frame_chunks));
+            ctx.send(
+                to,
+                Class::Repair,
+                &Message::RepairContent(RepairContent { chunks }),
+            );
         }
+        total_bytes
     }
 
-    fn link_mut(&mut self, peer: ReplicaId) -> Option<&mut LinkState> {
-        self.links[*self.bit_by_peer.get(&peer)?].as_mut()
+    /// Returns the depth up to which the repair session with `peer` has sent `run`, or 0 if it has sent none of it.
+    pub(crate) fn sent_depth(&self, peer: ReplicaId, run: RunId) -> u32 {
+        let depth = self.sent_depths.get(&peer).and_then(|runs| runs.get(&run));
+        depth.copied().unwrap_or(0)
     }
 
-    /// Forgets everything that a peer was believed to have, so that it is sent again when needed.
-    pub(crate) fn invalidate_all(&mut self, peer: ReplicaId) {
-        let peer_set = self.peer_set(&[peer]);
-        self.runs.retain(|_, prefixes| {
-            remove_peers(prefixes, peer_set);
-            !prefixes.is_empty()
-        });
+    /// Forgets what the repair session with `peer` has sent.
+    pub(crate) fn forget_sent(&mut self, peer: ReplicaId) {
+        self.sent_depths.remove(&peer);
     }
 
-    /// Forgets that a peer has `run`, so that it is sent again when needed.
-    pub(crate) fn invalidate(&mut self, peer: ReplicaId, run: RunId) {
-        let peer_set = self.peer_set(&[peer]);
-        if let Some(prefixes) = self.runs.get_mut(&run) {
-            remove_peers(prefixes, peer_set);
-        }
-    }
-
-    /// Converts replica IDs to a bitset, skipping peers that are not tracked.
-    pub(crate) fn peer_set(&self, peers: &[ReplicaId]) -> PeerSet {
-        peers
-            .iter()
-            .filter_map(|peer| self.bit_by_peer.get(peer).copied())
-            .collect()
-    }
-
-    /// Converts a bitset back to replica IDs.
-    pub(crate) fn peers(&self, set: PeerSet) -> impl Iterator<Item = ReplicaId> + '_ {
-        self.links
-            .iter()
-            .enumerate()
-            .filter_map(move |(bit, link)| {
-                let link = link.as_ref()?;
-                set.contains(bit).then_some(link.replica_id)
-            })
-    }
-
-    /// Returns the known depths of a run, deepest first. Each comes with the peers that will have the run up to that
-    /// depth by the time the next frame of `class` arrives.
-    pub(crate) fn known_depths(
-        &self,
-        run: RunId,
-        class: Class,
-    ) -> impl Iterator<Item = (u32, PeerSet)> + '_ {
-        let prefixes = self.runs.get(&run).into_iter().flatten();
-
-        prefixes.map(move |prefix| {
-            // Frames of the same class arrive in order, so there is no need to wait for an acknowledgement.
-            let arrives_first = prefix.in_flight.is_some_and(|frame| frame.class == class);
-            let peers = if arrives_first {
-                prefix.peers
-            } else {
-                self.acked_peers(prefix)
-            };
-            (prefix.depth, peers)
-        })
-    }
-
-    /// Returns the depth up to which all of `peers` will have a run by the time the next frame of `class` arrives, or 0
-    /// if one of them lacks it.
-    pub(crate) fn common_depth(&self, run: RunId, class: Class, peers: PeerSet) -> u32 {
-        let mut remaining = peers;
-        for (depth, peers_at_depth) in self.known_depths(run, class) {
-            remaining -= peers_at_depth;
-            if remaining.is_empty() {
-                return depth;
+    /// Keeps the sent depths consistent with the chain store as runs fall out of use, are merged, or are freed.
+    pub(super) fn on_replica_change(&mut self, change: &Change) {
+        for runs in self.sent_depths.values_mut() {
+            if let Change::Unused { run, after } = change
+                && let Some(depth) = runs.get_mut(run)
+            {
+                // No worker caches the deeper blocks, so the receiver will soon free them.
+                *depth = (*depth).min(*after);
+            } else if let Change::RunMerged { run, after } = change
+                && let Some(depth) = runs.remove(run)
+                && depth > after.depth
+            {
+                runs.insert(after.run, depth);
+            } else if let Change::RunFreed { run } = change {
+                runs.remove(run);
             }
         }
-        0
+    }
+}
+
+/// Sending and storing the hashes that ops add.
+impl Logs {
+    /// Returns how many blocks at the end of a local op's chain no worker caches yet. Must be called before the op is
+    /// applied.
+    pub(super) fn count_new_blocks(&self, op: &Op) -> u32 {
+        let chains = self.replica.chains();
+        match op.tip().and_then(|tip| chains.resolve(tip)) {
+            Some(end) => end.depth - chains.covered_depth(end),
+            None => 0,
+        }
     }
 
-    /// Returns the peers that are known to have received a prefix.
-    fn acked_peers(&self, prefix: &KnownPrefix) -> PeerSet {
-        let Some(FrameId { class, serial }) = prefix.in_flight else {
-            return prefix.peers;
-        };
+    /// Returns the rows that send `op` with the last `new_blocks` hashes of its chain, or `None` if the chain has been
+    /// evicted. There is one row per chunk, and the `encoded` op is in the last one.
+    pub(super) fn op_rows(&self, op: &Op, encoded: &[u8], new_blocks: u32) -> Option<Vec<OpRow>> {
+        let chains = self.replica.chains();
+        let mut rows = Vec::new();
 
-        (0..self.links.len())
-            .filter(|&bit| prefix.peers.contains(bit))
-            .filter(|&bit| self.links[bit].is_some_and(|link| link.acked[class as usize] >= serial))
-            .collect()
+        if let Op::Touch(touch) = op {
+            if let Some(end) = chains.resolve(touch.tip) {
+                let chunks = chains.chunks_after(end.depth.saturating_sub(new_blocks), end);
+                rows.extend(chunks.map(|chunk| OpRow {
+                    chunk: ByteBuf::from(encode_chunks([&chunk])),
+                    ..OpRow::default()
+                }));
+            } else {
+                // A placement from before an engine restart has no effect, so it can go without its chain.
+                let record = self.replica.record(&touch.worker)?;
+                if record.incarnation <= touch.incarnation {
+                    return None;
+                }
+            }
+        }
+
+        let last_chunk = rows.pop().unwrap_or_default().chunk;
+        rows.push(OpRow {
+            op: ByteBuf::from(encoded),
+            new_blocks,
+            chunk: last_chunk,
+        });
+        Some(rows)
     }
 
-    /// Allocates the serial number for a new content frame.
-    pub(crate) const fn next_serial(&mut self) -> u64 {
-        self.last_serial += 1;
-        self.last_serial
+    /// Adds a chunk to the chain store, and returns its pinned last block. Returns `None` if its prefix is missing.
+    pub(super) fn store(&mut self, chunk: &ChainChunk) -> Option<BlockRef> {
+        // Decoding has already rejected chains that are too long.
+        self.replica.insert_chunk(chunk).ok().flatten()
     }
 
-    /// Records that `peers` were sent the content up to `end` in frame `serial`.
-    pub(crate) fn record_sent(&mut self, end: BlockRef, class: Class, serial: u64, peers: PeerSet) {
-        debug_assert!(serial <= self.last_serial);
-
-        let prefix = KnownPrefix {
-            depth: end.depth,
-            peers,
-            in_flight: Some(FrameId { class, serial }),
-        };
-        insert_prefix(self.runs.entry(end.run).or_default(), prefix);
-        self.unacked.push_back((serial, end.run));
+    /// Stores encoded chunks, and keeps them until the op or repair reply that uses them can follow. A chunk whose
+    /// prefix is missing is dropped, and will be requested again.
+    pub(crate) fn stage_chunks(
+        &mut self,
+        now: MonoTime,
+        encoded: &[u8],
+    ) -> Result<(), DecodeError> {
+        for chunk in decode_chunks(encoded)? {
+            self.stage(now, &chunk);
+        }
+        Ok(())
     }
 
-    /// Records that `peers` have the content up to `end`, because they sent it to us.
-    pub(crate) fn record_received(&mut self, end: BlockRef, peers: PeerSet) {
-        let prefix = KnownPrefix {
-            depth: end.depth,
-            peers,
-            in_flight: None,
-        };
-        insert_prefix(self.runs.entry(end.run).or_default(), prefix);
-    }
+    /// Stages one chunk. Returns the depth of its last block, or `None` if its prefix is missing.
+    fn stage(&mut self, now: MonoTime, chunk: &ChainChunk) -> Option<u32> {
+        let chunk_end = self.store(chunk)?;
+        self.content.staged.push_back((now, chunk_end));
 
-    /// Records the arrival of a content frame, so that the next exchange acknowledges it.
-    pub(crate) fn queue_ack(&mut self, from: ReplicaId, class: u8, serial: u64) {
-        if let Some(link) = self.link_mut(from)
-            && let Some(latest) = link.received.get_mut(usize::from(class))
+        if self.content.staged.len() > STAGED_MAX
+            && let Some((_, oldest)) = self.content.staged.pop_front()
         {
-            *latest = serial.max(*latest);
+            self.replica.release(oldest);
         }
+        Some(chunk_end.depth)
     }
 
-    /// Returns the serial numbers to acknowledge to a peer, one per traffic class.
-    pub(crate) fn acks_for(&self, peer: ReplicaId) -> [u64; 3] {
-        self.bit_by_peer
-            .get(&peer)
-            .and_then(|bit| self.links[*bit])
-            .map_or([0; 3], |link| link.received)
-    }
-
-    /// Handles a peer's acknowledgements, one per traffic class.
-    pub(crate) fn on_acks(&mut self, peer: ReplicaId, serials: [u64; 3]) {
-        if let Some(link) = self.link_mut(peer) {
-            link.acked = serials;
-        }
-
-        // Stop at the first prefix that is still in flight, to avoid scanning the whole queue on every acknowledgement.
-        while let Some(&(serial, run)) = self.unacked.front()
-            && self.try_mark_delivered(serial, run)
+    /// Unpins the staged chunks whose op or repair reply must have arrived by now.
+    pub(super) fn release_staged(&mut self, now: MonoTime) {
+        while let Some(&(staged_at, chunk_end)) = self.content.staged.front()
+            && now.since_ms(staged_at) >= BULK_FRAME_MS_MAX
         {
-            self.unacked.pop_front();
+            self.content.staged.pop_front();
+            self.replica.release(chunk_end);
         }
     }
 
-    /// Marks the prefix of `run` that was sent in frame `serial` as delivered, if all its recipients have acknowledged
-    /// it.
-    ///
-    /// Returns `false` if the prefix is still in flight, and `true` if it was delivered or is no longer tracked.
-    fn try_mark_delivered(&mut self, serial: u64, run: RunId) -> bool {
-        let Some(prefixes) = self.runs.get(&run) else {
-            return true;
-        };
-        let Some(index) = prefixes
-            .iter()
-            .position(|prefix| prefix.in_flight.is_some_and(|frame| frame.serial == serial))
-        else {
-            return true;
-        };
-        if self.acked_peers(&prefixes[index]) != prefixes[index].peers {
+    pub(super) fn release_all_staged(&mut self) {
+        for (_, chunk_end) in self.content.staged.drain(..) {
+            self.replica.release(chunk_end);
+        }
+    }
+}
+
+/// Requesting the prefixes that ops are waiting for.
+impl Logs {
+    /// Applies the ops whose missing prefix has arrived, and requests the prefixes that are still missing.
+    pub(crate) fn resolve_missing_content(&mut self, ctx: &mut Context, members: &Members) {
+        while let Some(writer) = self.next_unblocked_log() {
+            self.content.stop_waiting(writer);
+            self.apply_held(ctx, writer);
+        }
+
+        // Without a claim or a held op, nothing is waiting for a prefix any more.
+        let Self { gateways, .. } = self;
+        self.content.missing.retain(|writer, _| {
+            gateways.held_ops_in(writer) > 0 || gateways.claims(writer).next().is_some()
+        });
+
+        if !self.content.missing.is_empty() {
+            self.request_prefixes(ctx, members);
+        }
+    }
+
+    fn next_unblocked_log(&self) -> Option<ReplicaId> {
+        let mut missing = self.content.missing.iter();
+        let (writer, _) =
+            missing.find(|(_, prefix)| self.replica.chains().resolve(prefix.tip).is_some())?;
+        Some(*writer)
+    }
+
+    /// Requests the next chunk of each missing prefix: first from the op's sender, and then from random peers with
+    /// exponential backoff.
+    fn request_prefixes(&mut self, ctx: &mut Context, members: &Members) {
+        let blocked_ops = self.content.missing.values();
+        let blocked_timestamps = blocked_ops.map(|prefix| prefix.op_timestamp);
+        let oldest_pulled = self.oldest_pulled_timestamp(ctx.now, members);
+        let oldest_missing = blocked_timestamps.chain(oldest_pulled).min();
+
+        for prefix in self.content.missing.values_mut() {
+            // A node that catches up on several logs will probably find the prefix among their older ops.
+            let waits_for_older_ops =
+                ctx.is_old(prefix.op_timestamp) && oldest_missing < Some(prefix.op_timestamp);
+            if waits_for_older_ops || ctx.now < prefix.retry_at {
+                continue;
+            }
+
+            let source = if prefix.attempts == 0 && members.is_accepted(prefix.op_sender) {
+                Some(prefix.op_sender)
+            } else {
+                ctx.pick_random(&members.accepted())
+            };
+            let Some(source) = source else {
+                continue;
+            };
+
+            let backoff = 2_u64.saturating_pow(prefix.attempts);
+            let timeout_ms = members.retry_timeout_ms().saturating_mul(backoff);
+            prefix.retry_at = ctx.now.plus_ms(timeout_ms.min(BULK_FRAME_MS_MAX));
+            prefix.attempts += 1;
+
+            let request = ContentRequest {
+                tip: encode_tip(prefix.tip),
+                after: prefix.received_depth,
+            };
+            ctx.record_event(MeshEvent::ContentRequested);
+            ctx.send(source, Class::Control, &Message::ContentRequest(request));
+        }
+    }
+
+    /// Replies to a content request with one chunk. Returns `false` if the request is invalid.
+    pub(crate) fn on_content_request(
+        &self,
+        ctx: &mut Context,
+        members: &Members,
+        from: ReplicaId,
+        request: ContentRequest,
+    ) -> bool {
+        let Some(tip) = decode_tip(&request.tip) else {
             return false;
+        };
+
+        // The reply travels with the pushes, because they are waiting for it. A blocked peer will ask again.
+        if members.get(from).is_some_and(|peer| peer.is_blocked) {
+            return true;
         }
 
-        // Reinsert the prefix to merge it with the other delivered ones.
-        if let Some(prefixes) = self.runs.get_mut(&run) {
-            let mut prefix = prefixes.remove(index);
-            prefix.in_flight = None;
-            insert_prefix(prefixes, prefix);
-        }
+        let chains = self.replica.chains();
+        let chunk = chains
+            .resolve(tip)
+            .and_then(|end| chains.chunks_after(request.after, end).next());
+        let reply = ContentReply {
+            request,
+            chunk: ByteBuf::from(encode_chunks(&chunk)),
+        };
+        ctx.send(from, Class::Push, &Message::ContentReply(reply));
         true
     }
 
-    /// Keeps the record consistent with the chain store as runs fall out of use, are merged, or are freed.
-    pub(crate) fn on_replica_change(&mut self, change: &Change) {
-        match change {
-            // No worker caches the blocks beyond depth `after`, so peers will soon free them.
-            Change::Unused { run, after } => {
-                for prefix in self.runs.get_mut(run).into_iter().flatten() {
-                    prefix.depth = prefix.depth.min(*after);
-                }
-            }
-            Change::RunMerged { run, after } => self.move_to_parent(*run, *after),
-            Change::RunFreed { run } => {
-                self.runs.remove(run);
-            }
-
-            Change::Run { .. }
-            | Change::Holder { .. }
-            | Change::HolderFreed { .. }
-            | Change::CoveredPrefix { .. }
-            | Change::Ages { .. }
-            | Change::Touched(_)
-            | Change::Expired { .. }
-            | Change::Span { .. }
-            | Change::Layout { .. }
-            | Change::Feed { .. }
-            | Change::Worker(_)
-            | Change::WorkerFreed { .. } => {}
-        }
-    }
-
-    /// Moves a run's prefixes to its parent, after the chain store appended the run's blocks at `parent_end`.
-    fn move_to_parent(&mut self, run: RunId, parent_end: BlockRef) {
-        let Some(prefixes) = self.runs.remove(&run) else {
-            return;
+    /// Stages the chunk in a reply. Returns whether a repair session is needed, because the peer lacks a prefix that
+    /// this node is still waiting for.
+    pub(crate) fn on_content_reply(
+        &mut self,
+        now: MonoTime,
+        reply: &ContentReply,
+    ) -> Result<bool, DecodeError> {
+        let tip = decode_tip(&reply.request.tip).ok_or(DecodeError { offset: 0 })?;
+        let is_answered = |prefix: &MissingPrefix| {
+            prefix.tip == tip && prefix.received_depth == reply.request.after
         };
 
-        for prefix in prefixes {
-            if prefix.depth <= parent_end.depth {
-                continue;
-            }
-            insert_prefix(self.runs.entry(parent_end.run).or_default(), prefix);
-            if let Some(frame) = prefix.in_flight {
-                self.unacked.push_back((frame.serial, parent_end.run));
+        let Some(chunk) = decode_chunk(&reply.chunk)? else {
+            return Ok(self.content.missing.values().any(is_answered));
+        };
+
+        // If the earlier chunks have been freed in the meantime, start again from the root.
+        let received_depth = self.stage(now, &chunk).unwrap_or(0);
+        for prefix in self.content.missing.values_mut() {
+            if is_answered(prefix) {
+                prefix.received_depth = received_depth;
+                prefix.attempts = 0;
+                prefix.retry_at = now;
             }
         }
+        Ok(false)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Decodes a field that holds at most one chunk.
+pub(super) fn decode_chunk(encoded: &[u8]) -> Result<Option<ChainChunk>, DecodeError> {
+    let mut chunks = decode_chunks(encoded)?;
+    if chunks.len() > 1 {
+        return Err(DecodeError { offset: 0 });
+    }
+    Ok(chunks.pop())
+}
 
-    const RUN: RunId = RunId(7);
-    const END: BlockRef = BlockRef {
-        run: RUN,
-        depth: 10,
-    };
+/// Encodes a tip as a little-endian row of [`Tip::BYTES`] bytes.
+fn encode_tip(tip: Tip) -> ByteBuf {
+    let mut bytes = ByteBuf::with_capacity(Tip::BYTES);
+    bytes.extend_from_slice(&tip.path.0.to_le_bytes());
+    bytes.extend_from_slice(&tip.depth.to_le_bytes());
+    bytes.extend_from_slice(&tip.tags.block.to_le_bytes());
+    bytes.extend_from_slice(&tip.tags.anchor.to_le_bytes());
+    bytes
+}
 
-    fn set(bits: u8) -> PeerSet {
-        (0..8).filter(|bit| bits >> bit & 1 == 1).collect()
+/// The inverse of [`encode_tip`]. Returns `None` if the row has the wrong length.
+fn decode_tip(bytes: &[u8]) -> Option<Tip> {
+    if bytes.len() != Tip::BYTES {
+        return None;
     }
 
-    impl ContentRecord {
-        fn holders(&self, run: RunId, class: Class) -> PeerSet {
-            self.known_depths(run, class)
-                .fold(set(0), |all, (_, peers)| all | peers)
-        }
-    }
-
-    #[test]
-    fn a_growing_run_has_one_part_per_peer_and_unused_blocks_are_forgotten() {
-        let mut record = ContentRecord::default();
-        (1..=100).for_each(|depth| {
-            record.record_received(BlockRef { run: RUN, depth }, set(1 << (depth % 2)))
-        });
-        assert_eq!(
-            record.known_depths(RUN, Class::Push).collect::<Vec<_>>(),
-            [(100, set(1)), (99, set(2))]
-        );
-        assert_eq!(
-            [1, 3, 7].map(|peers| record.common_depth(RUN, Class::Push, set(peers))),
-            [100, 99, 0]
-        );
-        record.on_replica_change(&Change::Unused {
-            run: RUN,
-            after: 40,
-        });
-        assert_eq!(record.common_depth(RUN, Class::Push, set(1)), 40);
-    }
-
-    /// Hazard: content in a slow repair frame counts as present, and a push that overtakes it cannot be applied.
-    #[test]
-    fn content_in_transit_counts_only_for_frames_that_cannot_overtake_it() {
-        let mut record = ContentRecord::default();
-        record.add_peer(ReplicaId(1));
-        record.add_peer(ReplicaId(2));
-        let both = record.peer_set(&[ReplicaId(1), ReplicaId(2)]);
-        let serial = record.next_serial();
-        record.record_sent(END, Class::Repair, serial, both);
-        assert_eq!(
-            (
-                record.holders(RUN, Class::Repair),
-                record.holders(RUN, Class::Push)
-            ),
-            (both, set(0))
-        );
-        record.on_acks(ReplicaId(1), [0, 0, serial]);
-        assert_eq!(
-            record.holders(RUN, Class::Push),
-            record.peer_set(&[ReplicaId(1)])
-        );
-        record.on_acks(ReplicaId(2), [0, 0, serial]);
-        assert_eq!(record.holders(RUN, Class::Push), both);
-        assert!(record.unacked.is_empty());
-    }
-
-    #[test]
-    fn a_missing_chain_retracts_only_its_own_runs_and_a_closed_link_everything() {
-        let mut record = ContentRecord::default();
-        record.add_peer(ReplicaId(1));
-        record.record_received(END, set(1));
-        record.record_received(
-            BlockRef {
-                run: RunId(8),
-                ..END
-            },
-            set(1),
-        );
-        record.invalidate(ReplicaId(1), RUN);
-        assert_eq!(
-            (
-                record.holders(RUN, Class::Push),
-                record.holders(RunId(8), Class::Push)
-            ),
-            (set(0), set(1))
-        );
-        record.remove_peer(ReplicaId(1));
-        record.add_peer(ReplicaId(3));
-        assert_eq!(record.holders(RunId(8), Class::Push), set(0));
-    }
-
-    #[test]
-    fn confirmations_return_the_last_serial_of_each_class() {
-        let mut record = ContentRecord::default();
-        record.add_peer(ReplicaId(1));
-        record.queue_ack(ReplicaId(1), 2, 9);
-        record.queue_ack(ReplicaId(1), 0, 4);
-        record.queue_ack(ReplicaId(1), 3, 4);
-        assert_eq!(record.acks_for(ReplicaId(1)), [4, 0, 9]);
-    }
+    let mut reader = RowReader(bytes);
+    Some(Tip {
+        path: PathId(reader.u128()),
+        depth: reader.u32(),
+        tags: Tags {
+            block: reader.u32(),
+            anchor: reader.u32(),
+        },
+    })
 }

@@ -32,6 +32,8 @@ pub(crate) struct Retained<P> {
     pub(crate) bytes: Bytes,
     /// Whether the op resets the log's state, and can therefore be applied without the ops before it.
     pub(crate) resets_state: bool,
+    /// For a placement, how many blocks at the end of its chain were new to its writer.
+    pub(crate) new_blocks: u32,
     pub(crate) applied_at: MonoTime,
 }
 
@@ -52,7 +54,7 @@ struct Log<P, T> {
     claims: BTreeMap<ReplicaId, P>,
     /// When this node fell behind. Set if and only if there are claims.
     behind_since: Option<MonoTime>,
-    /// When the log was last pulled. Cleared when the head advances.
+    /// When the log was last pulled. Cleared when the pull turns out to have helped.
     pulled_at: Option<MonoTime>,
     /// When the head last advanced or `held` last became non-empty.
     progress_at: MonoTime,
@@ -111,8 +113,8 @@ impl<P: Ord, T> Log<P, T> {
         let push_may_still_arrive = self
             .behind_since
             .is_some_and(|since| now.since_ms(since) < PULL_GRACE_MS);
-        let is_awaiting_reply = self.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms);
-        !push_may_still_arrive && !is_awaiting_reply
+        let was_just_pulled = self.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms);
+        !push_may_still_arrive && !was_just_pulled
     }
 }
 
@@ -237,6 +239,12 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
                 .partition_point(|(_, op)| op.position < position);
             log.retained.range(start..).map(|(_, op)| op)
         })
+    }
+
+    /// Returns the last applied op, unless it is no longer retained.
+    pub(crate) fn last_retained(&self, id: &Id) -> Option<&Retained<P>> {
+        let (_, op) = self.logs.get(id)?.retained.back()?;
+        Some(op)
     }
 
     pub(crate) fn retained_at(&self, id: &Id, position: &P) -> Option<&Retained<P>> {
@@ -425,10 +433,10 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         due
     }
 
-    /// Starts the retry timer for a log that was just pulled.
-    pub(crate) fn record_pull(&mut self, now: MonoTime, id: &Id) {
+    /// Starts the retry timer for a log that was just pulled, or stops it if `pulled_at` is `None`.
+    pub(crate) fn set_pulled_at(&mut self, id: &Id, pulled_at: Option<MonoTime>) {
         if let Some(log) = self.logs.get_mut(id) {
-            log.pulled_at = Some(now);
+            log.pulled_at = pulled_at;
         }
     }
 
@@ -473,10 +481,12 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         }
     }
 
-    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MS`]. The ops can be pulled again later.
+    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MS`], and that no peer can supply.
     fn drop_stalled_held_ops(&mut self, now: MonoTime) {
-        let stalled = self
-            .select(|_, log| !log.held.is_empty() && now.since_ms(log.progress_at) >= HELD_AGE_MS);
+        let stalled = self.select(|_, log| {
+            let is_stalled = now.since_ms(log.progress_at) >= HELD_AGE_MS;
+            !log.held.is_empty() && log.claims.is_empty() && is_stalled
+        });
         for id in stalled {
             self.remove_held_while(&id, |_| true);
         }

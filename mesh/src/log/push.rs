@@ -3,20 +3,19 @@
 //!
 //! Each peer has a cursor into the queue of published ops. Peers with the same cursor get the same frame, which is
 //! encoded only once. A peer that is blocked by backpressure later resumes from its cursor, and pulls any ops that have
-//! dropped out of the queue in the meantime. Both the queue length and the bytes encoded per node input are bounded
+//! dropped out of the queue in the meantime. Both the queue size and the bytes encoded per node input are bounded
 //! (I9).
 //!
 //! Ops and soft state travel in the same frames. Routing a request changes both, so this halves the number of frames.
 //!
-//! An op may refer to a *chain*, the block hashes of a prompt. The queue pins these chains in the replica's chain
-//! store, so that they can be sent to peers that lack them.
+//! While a peer catches up on this gateway's log, it gets that log only by [pulling](super::pull). It could not apply
+//! pushed ops yet, so they would only take bandwidth from the ops that it needs first.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use covey_crdt::change::BlockRef;
 use covey_crdt::id::ReplicaId;
 use serde_bytes::ByteBuf;
 
@@ -24,19 +23,29 @@ use super::Logs;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{PENDING_BYTES_PER_FRAME, PUSH_BYTES_PER_TURN, PUSH_DELAY_MS, PUSH_QUEUE_MAX};
+use crate::limits::{
+    PENDING_BYTES_PER_FRAME, PUSH_BYTES_PER_TURN, PUSH_DELAY_MS, PUSH_QUEUE_BYTES_MAX,
+};
 use crate::load::LocalLoads;
 use crate::pending::PendingSets;
-use crate::wire::Ops;
+use crate::wire::{Message, OpRow, Ops};
 
 /// A published op that is waiting to be pushed.
 #[derive(Clone, Debug)]
-struct QueuedOp {
-    /// The op's sequence number in this gateway's log, or `None` if the op belongs to a KV event feed.
-    seq: Option<u64>,
-    bytes: Bytes,
-    /// The pinned chain that the op refers to, if any.
-    chain: Option<BlockRef>,
+enum QueuedOp {
+    /// A row of the op with sequence number `seq` in this gateway's log.
+    Gateway { seq: u64, row: OpRow },
+    /// An encoded op from a KV event feed.
+    Feed(Bytes),
+}
+
+impl QueuedOp {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Gateway { row, .. } => row.bytes(),
+            Self::Feed(bytes) => bytes.len(),
+        }
+    }
 }
 
 /// What has been pushed to a peer so far.
@@ -44,6 +53,8 @@ struct QueuedOp {
 struct Cursor {
     /// The queue index of the next op to send.
     next_op: u64,
+    /// Whether ops from this gateway's log are left out, because the peer is pulling that log.
+    is_catching_up: bool,
     loads_version: u64,
     registers_version: u64,
     /// The pending prompts that the peer has.
@@ -51,7 +62,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn is_same(&self, other: &Self) -> bool {
+    fn is_at_same_position(&self, other: &Self) -> bool {
         self.next_op == other.next_op
             && self.loads_version == other.loads_version
             && self.registers_version == other.registers_version
@@ -69,6 +80,7 @@ struct PeerGroup {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PushQueue {
     queue: VecDeque<QueuedOp>,
+    queued_bytes: usize,
     /// The index of the op at the front. Indices count every op ever queued, so trimming does not change them.
     start: u64,
     cursors: BTreeMap<ReplicaId, Cursor>,
@@ -76,29 +88,19 @@ pub(super) struct PushQueue {
 }
 
 impl PushQueue {
-    /// Queues an op from this gateway's log, and takes over the pin on its chain.
-    pub(super) fn add_gateway_op(
-        &mut self,
-        now: MonoTime,
-        seq: u64,
-        bytes: Bytes,
-        chain: Option<BlockRef>,
-    ) {
-        self.queue.push_back(QueuedOp {
-            seq: Some(seq),
-            bytes,
-            chain,
-        });
-        self.schedule(now.plus_ms(PUSH_DELAY_MS));
+    /// Queues a row of the op with sequence number `seq` in this gateway's log.
+    pub(super) fn add_gateway_row(&mut self, now: MonoTime, seq: u64, row: OpRow) {
+        self.add(now, QueuedOp::Gateway { seq, row });
     }
 
     /// Queues an op from a feed that this gateway publishes.
     pub(super) fn add_feed_op(&mut self, now: MonoTime, bytes: Bytes) {
-        self.queue.push_back(QueuedOp {
-            seq: None,
-            bytes,
-            chain: None,
-        });
+        self.add(now, QueuedOp::Feed(bytes));
+    }
+
+    fn add(&mut self, now: MonoTime, op: QueuedOp) {
+        self.queued_bytes += op.bytes();
+        self.queue.push_back(op);
         self.schedule(now.plus_ms(PUSH_DELAY_MS));
     }
 
@@ -114,27 +116,17 @@ impl PushQueue {
         self.start + self.queue.len() as u64
     }
 
-    /// Removes the ops that were sent to every peer, and the oldest ops if the queue is still too long. Returns their
-    /// chains, which the caller must release.
-    fn trim(&mut self) -> Vec<BlockRef> {
-        let end = self.end();
+    /// Removes the ops that were sent to every peer, and the oldest ops if the queue is still too large.
+    fn trim(&mut self) {
         let cursors = self.cursors.values().map(|cursor| cursor.next_op);
-        let oldest_needed = cursors.min().unwrap_or(end);
-        let oldest_allowed = end.saturating_sub(PUSH_QUEUE_MAX as u64);
+        let oldest_needed = cursors.min().unwrap_or(self.end());
 
-        let new_start = oldest_needed.max(oldest_allowed).clamp(self.start, end);
-        let removed = self.queue.drain(..(new_start - self.start) as usize);
-        self.start = new_start;
-        removed.filter_map(|op| op.chain).collect()
-    }
-
-    /// Removes all ops and cursors. Returns the pinned chains, which the caller must release.
-    pub(super) fn clear(&mut self) -> Vec<BlockRef> {
-        std::mem::take(self)
-            .queue
-            .into_iter()
-            .filter_map(|op| op.chain)
-            .collect()
+        while (self.start < oldest_needed || self.queued_bytes > PUSH_QUEUE_BYTES_MAX)
+            && let Some(op) = self.queue.pop_front()
+        {
+            self.start += 1;
+            self.queued_bytes -= op.bytes();
+        }
     }
 
     /// Finds the peers that are not up to date, and groups them by cursor. The group that is furthest behind comes
@@ -142,6 +134,7 @@ impl PushQueue {
     fn lagging_groups(&self, peers: &[ReplicaId], loads: &LocalLoads) -> Vec<PeerGroup> {
         let up_to_date = Cursor {
             next_op: self.end(),
+            is_catching_up: false,
             loads_version: loads.version(),
             registers_version: loads.named_registers.version(),
             pending: Arc::clone(loads.pending()),
@@ -152,7 +145,7 @@ impl PushQueue {
             let Some(cursor) = self.cursors.get(&peer) else {
                 continue;
             };
-            if cursor.is_same(&up_to_date) {
+            if cursor.is_at_same_position(&up_to_date) {
                 continue;
             }
 
@@ -160,9 +153,10 @@ impl PushQueue {
             let mut cursor = cursor.clone();
             cursor.next_op = cursor.next_op.max(self.start);
 
-            let existing = groups
-                .iter_mut()
-                .find(|group| group.cursor.is_same(&cursor));
+            let existing = groups.iter_mut().find(|group| {
+                group.cursor.is_at_same_position(&cursor)
+                    && group.cursor.is_catching_up == cursor.is_catching_up
+            });
             match existing {
                 Some(group) => group.peers.push(peer),
                 None => groups.push(PeerGroup {
@@ -176,44 +170,33 @@ impl PushQueue {
         groups
     }
 
-    /// Builds a frame with up to about `bytes_max` bytes of ops, starting at index `first_op`. Also returns the chains
-    /// that those ops refer to.
-    fn build_frame(
-        &self,
-        writer: ReplicaId,
-        first_op: u64,
-        bytes_max: usize,
-    ) -> (Ops, Vec<BlockRef>) {
-        debug_assert!(first_op >= self.start);
+    /// Builds a frame with up to about `bytes_max` bytes of the ops after `cursor`. Also returns the index of the first
+    /// op that remains.
+    fn build_frame(&self, writer: ReplicaId, cursor: &Cursor, bytes_max: usize) -> (Ops, u64) {
+        debug_assert!(cursor.next_op >= self.start);
 
         let mut frame = Ops {
             replica_id: writer.into(),
             ..Ops::default()
         };
-        let mut chains = Vec::new();
+        let mut next_op = cursor.next_op;
         let mut bytes = 0;
 
-        let already_sent = usize::try_from(first_op - self.start).unwrap_or(usize::MAX);
+        let already_sent = usize::try_from(next_op - self.start).unwrap_or(usize::MAX);
         for op in self.queue.iter().skip(already_sent) {
             if bytes >= bytes_max {
                 break;
             }
-            bytes += op.bytes.len();
-            chains.extend(op.chain);
+            next_op += 1;
 
-            let encoded = ByteBuf::from(op.bytes.to_vec());
-            match op.seq {
-                Some(seq) => {
-                    // Gateway ops are consecutive, so the frame only needs the first sequence number.
-                    if frame.ops.is_empty() {
-                        frame.first = seq;
-                    }
-                    frame.ops.push(encoded);
-                }
-                None => frame.feeds.push(encoded),
+            match op {
+                QueuedOp::Gateway { .. } if cursor.is_catching_up => continue,
+                QueuedOp::Gateway { seq, row } => frame.add_row(*seq, row.clone()),
+                QueuedOp::Feed(encoded) => frame.feeds.push(ByteBuf::from(encoded.to_vec())),
             }
+            bytes += op.bytes();
         }
-        (frame, chains)
+        (frame, next_op)
     }
 }
 
@@ -224,6 +207,7 @@ impl Logs {
         if let Entry::Vacant(entry) = self.push_queue.cursors.entry(peer) {
             entry.insert(Cursor {
                 next_op,
+                is_catching_up: false,
                 loads_version: 0,
                 registers_version: 0,
                 pending: Arc::default(),
@@ -234,6 +218,13 @@ impl Logs {
 
     pub(super) fn stop_pushing_to(&mut self, peer: ReplicaId) {
         self.push_queue.cursors.remove(&peer);
+    }
+
+    /// Pauses or resumes pushing this gateway's log to a peer. Feed ops and soft state are pushed either way.
+    pub(crate) fn set_catching_up(&mut self, peer: ReplicaId, is_catching_up: bool) {
+        if let Some(cursor) = self.push_queue.cursors.get_mut(&peer) {
+            cursor.is_catching_up = is_catching_up;
+        }
     }
 
     /// Schedules a push after the batching delay. Needed when soft state changes or a peer becomes writable.
@@ -249,9 +240,6 @@ impl Logs {
     /// schedules another push for the rest.
     pub(crate) fn push(&mut self, ctx: &mut Context, peers: &[ReplicaId], loads: &LocalLoads) {
         self.push_queue.next_push_at = None;
-
-        // Flushing the replica's changes also updates the record of which chains each peer has.
-        self.emit_changes(ctx);
 
         let mut encoded_bytes = 0;
         loop {
@@ -269,17 +257,15 @@ impl Logs {
             }
         }
 
-        let chains = self.push_queue.trim();
-        self.release_chains(chains);
+        self.push_queue.trim();
     }
 
     /// Sends a group its next frame and advances the peers' cursors. Returns the number of bytes encoded.
     fn push_frame(&mut self, ctx: &mut Context, group: &PeerGroup, loads: &LocalLoads) -> usize {
         let cursor = &group.cursor;
-        let (mut frame, chains) =
+        let (mut frame, next_op) =
             self.push_queue
-                .build_frame(ctx.replica_id, cursor.next_op, ctx.sizes.frame_bytes);
-        let next_op = cursor.next_op + (frame.ops.len() + frame.feeds.len()) as u64;
+                .build_frame(ctx.replica_id, cursor, ctx.sizes.frame_bytes);
 
         let pending_bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
         let (load_rows, loads_version) = loads.rows_since(cursor.loads_version);
@@ -290,19 +276,24 @@ impl Logs {
         frame.registers = register_rows;
         frame.pending = pending_rows;
 
-        let peers = self.content.peer_set(&group.peers);
-        let outcome = self.send_ops(ctx, peers, Class::Push, &frame, &chains);
-
-        // A peer that lacks more block hashes than fit in one frame was sent only hashes, so its cursor stays put.
         let next_cursor = Cursor {
             next_op,
+            is_catching_up: cursor.is_catching_up,
             loads_version,
             registers_version,
             pending,
         };
-        for peer in self.content.peers(outcome.ops_sent_to) {
+        for &peer in &group.peers {
             self.push_queue.cursors.insert(peer, next_cursor.clone());
         }
-        outcome.encoded_bytes
+        if frame.is_empty() {
+            return 0;
+        }
+
+        let encoded = Message::Ops(Box::new(frame)).encode();
+        for &peer in &group.peers {
+            ctx.send_frame(peer, Class::Push, encoded.clone());
+        }
+        encoded.len()
     }
 }

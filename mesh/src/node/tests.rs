@@ -4,6 +4,7 @@
 //! frames, delay them, or cut links. Nodes are identified by their index in `Net::nodes`.
 
 mod budgets;
+mod catching_up;
 mod cleared;
 mod clock;
 mod content;
@@ -34,9 +35,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_crdt::change::Change;
+use covey_crdt::codec::encode_op;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+use covey_crdt::op::Op;
 use covey_crdt::timestamp::WallMs;
 
 use super::{Node, NodeConfig};
@@ -46,7 +49,7 @@ use crate::limits::Sizes;
 use crate::observe::mesh_event::MeshEvent;
 use crate::output::{FeedCommand, NewReplicaId, Output};
 use crate::phase::Phase;
-use crate::wire::Message;
+use crate::wire::{Message, OpRow};
 
 /// The wall clock at the start of each test, as Unix time in milliseconds.
 const EPOCH_MS: u64 = 1_764_000_000_000;
@@ -101,6 +104,14 @@ pub(super) fn boot_id(text: &str) -> BootId {
 pub(super) fn keyspace() -> Arc<Keyspace> {
     let model = ModelName::new("m").expect("a name");
     Arc::new(Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0)).expect("a block size"))
+}
+
+/// Returns the row for an op that is sent without any block hashes.
+pub(super) fn bare_row(op: &Op) -> OpRow {
+    OpRow {
+        op: encode_op(op).into(),
+        ..OpRow::default()
+    }
 }
 
 impl Net {
@@ -313,6 +324,12 @@ impl Net {
         });
         self.input(one, Input::Link(Link::Down(self.replica_id(other))));
         self.input(other, Input::Link(Link::Down(self.replica_id(one))));
+    }
+
+    /// Makes a node leave its next ops out of its pushes to a peer, so that a test can deliver them by hand.
+    pub(super) fn pause_pushes(&mut self, from: usize, to: usize) {
+        let peer = self.replica_id(to);
+        self.nodes[from].logs.set_catching_up(peer, true);
     }
 
     /// Silently drops all traffic to and from a node. No node is notified until the test cuts the links.

@@ -112,8 +112,15 @@ impl Donor {
 
 impl Repair {
     /// Releases a receiver's permit at the end of its session.
-    pub(crate) fn on_end(&mut self, members: &mut Members, from: ReplicaId, end: &RepairEnd) {
+    pub(crate) fn on_end(
+        &mut self,
+        logs: &mut Logs,
+        members: &mut Members,
+        from: ReplicaId,
+        end: &RepairEnd,
+    ) {
         self.donor.release_permit(from, end.session);
+        logs.content.forget_sent(from);
 
         // Announce all KV event feed positions again. The receiver ignored those of workers that it considered removed,
         // and the session may have brought such workers back.
@@ -143,7 +150,7 @@ impl Repair {
 
         // If the receiver lacks block hashes that we believed it had, forget what we have sent it.
         if message.resend_content {
-            logs.content.invalidate_all(from);
+            logs.content.forget_sent(from);
         }
         self.send_replies(ctx, logs, from, message.session, request);
     }
@@ -209,15 +216,14 @@ impl Repair {
         };
 
         for reply_number in 1..=REPLIES_PER_REQUEST {
-            // `logs.content` tracks which block hashes the receiver already has. Flushing the replica's changes brings
+            // `logs.content` tracks which block hashes this session has sent. Flushing the replica's changes brings
             // it up to date.
             logs.emit_changes(ctx);
-            let receiver = logs.content.peer_set(&[to]);
-            let known_depth = |run| logs.content.common_depth(run, Class::Repair, receiver);
+            let known_depth = |run| logs.content.sent_depth(to, run);
             let diff = logs.replica.reply(&request, sizes, &known_depth);
 
             // Send the missing block hashes first, so that they arrive before the reply that refers to them.
-            let content_bytes = logs.send_repair_content(ctx, to, diff.chunks);
+            let content_bytes = logs.content.send_for_repair(ctx, to, diff.chunks);
             let encoded = ByteBuf::from(encode_reply(&diff.reply));
             self.donor.budget.spend(content_bytes + encoded.len());
 
@@ -226,6 +232,7 @@ impl Repair {
                 reply: encoded,
                 vector: ByteBuf::from(encode_positions(self.donor.take_vector_changes(logs, to))),
                 targets: ByteBuf::from(encode_positions(self.unmet_targets())),
+                digest: logs.replica.digest().0.to_be_bytes(),
                 has_more: diff.rest.is_some() && reply_number < REPLIES_PER_REQUEST,
             };
             ctx.send(to, Class::Repair, &Message::RepairReply(Box::new(reply)));

@@ -13,6 +13,9 @@
 //! receiver adopts the vector from the *first* reply. This is safe because each part of the state was either found
 //! equal or transferred at some later point, and state only grows.
 //!
+//! Every reply also includes the donor's digest. As soon as the receiver has the same digest, there is nothing left to
+//! compare, so the session ends early and adopts the vector from that reply.
+//!
 //! Later replies can reflect further ops. Their log positions become *targets*, and the replica is *dirty* from the
 //! first merge until its version vector reaches them all (P4, P5). Otherwise it is *clean*. If an op was lost along
 //! with the gateway that wrote it, the replica eventually gives up on that target (P6).
@@ -25,7 +28,7 @@ mod donor;
 mod saved_state;
 mod session;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::codec::decode_reply;
 use covey_crdt::id::ReplicaId;
@@ -39,7 +42,8 @@ use self::session::Session;
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{
-    ALL_JOINING_MS, JOIN_ALONE_AFTER_MS, REPAIR_TIMEOUT_MS, RETRY_AFTER_MS_MAX, STUCK_MS,
+    ALL_JOINING_MS, JOIN_ALONE_AFTER_MS, MAINTENANCE_MS, REPAIR_TIMEOUT_MS, RETRY_AFTER_MS_MAX,
+    STUCK_MS,
 };
 use crate::log::Logs;
 use crate::members::{Members, Peer};
@@ -76,6 +80,10 @@ pub(crate) struct Repair {
     /// When a target was last raised or reached.
     targets_changed_at: MonoTime,
     next_periodic_at: Option<MonoTime>,
+    /// The logs whose next op a peer no longer retains, each with this node's head at that time.
+    trimmed_logs: BTreeMap<ReplicaId, u64>,
+    /// The donors that were too busy in the current search for a donor.
+    busy_donors: BTreeSet<ReplicaId>,
     pub(crate) donor: Donor,
     pub(crate) saved: SavedState,
 }
@@ -93,6 +101,8 @@ impl Repair {
             targets: BTreeMap::new(),
             targets_changed_at: now,
             next_periodic_at: None,
+            trimmed_logs: BTreeMap::new(),
+            busy_donors: BTreeSet::new(),
             donor: Donor::new(now),
             saved: SavedState::default(),
         }
@@ -148,7 +158,7 @@ impl Repair {
             return;
         }
 
-        let session = self.session.insert(Session::new(ctx, donor));
+        let session = self.session.insert(Session::new(ctx, donor, reason));
         ctx.record_event(MeshEvent::RepairStarted { donor, reason });
         session.send_request(ctx, logs);
     }
@@ -208,8 +218,6 @@ impl Repair {
         // Merging a timestamp from the future would drag our hybrid logical clock along with it (clock rule c).
         let is_from_future = reply.newest().is_some_and(|newest| ctx.is_future(newest));
         if is_from_future && !mutant::is_active("future-slice-accepted") {
-            // This repeats until our clock catches up, so free the donor for other receivers in the meantime.
-            session.send_end(ctx);
             members.avoid_donor(from, ctx.now.plus_ms(AVOID_FUTURE_MS));
             return self.abort(ctx, AbortReason::FutureTimestamp);
         }
@@ -312,7 +320,7 @@ impl Repair {
         }
     }
 
-    /// Completes a successful session by adopting the donor's first version vector.
+    /// Completes a successful session by adopting the version vector whose state it has merged.
     fn finish(&mut self, ctx: &mut Context, logs: &mut Logs, members: &mut Members) {
         let Some(session) = self.session.take() else {
             return;
@@ -320,6 +328,7 @@ impl Repair {
         debug_assert!(session.is_done());
         self.overdue_ms_max = REPAIR_TIMEOUT_MS;
         self.is_partial = false;
+        self.busy_donors.clear();
         self.saved.on_session_done();
 
         // Remember the digest that was merged, so that the same mismatch does not start another session.
@@ -332,7 +341,7 @@ impl Repair {
         let adopted = if mutant::is_active("adopts-v-end") {
             &session.donor_vector
         } else {
-            &session.first_vector
+            &session.merged_vector
         };
         for (writer, seq) in adopted {
             logs.fast_forward(ctx, *writer, *seq);
@@ -386,6 +395,13 @@ impl Repair {
     pub(crate) fn maintain(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
         self.check_session(ctx, logs, members);
         self.try_to_join(ctx, logs, members);
+        self.start_for_trimmed(ctx, logs, members);
+
+        // Ops that are still being pulled are not lost, and a routine session would transfer their effects twice.
+        if logs.is_catching_up(ctx, members) {
+            self.targets_changed_at = ctx.now;
+            return;
+        }
         self.drop_lost_targets(ctx);
         self.start_periodic(ctx, logs, members);
     }
@@ -482,7 +498,8 @@ impl Repair {
     }
 }
 
-/// Handling donors that are busy, slow or gone, so that no single peer can prevent convergence (I10).
+/// Handling donors that are busy, stalled or gone, so that no single peer can prevent convergence (I10). A slow link is
+/// no reason to give up, because another session would have to repeat the comparison and the replies in transit.
 impl Repair {
     /// Handles a donor's notice that it cannot serve our request now, by either waiting for it or dropping the session.
     pub(crate) fn on_deferred(
@@ -518,18 +535,19 @@ impl Repair {
             return session.defer_until(retry_at);
         }
 
-        // Otherwise, switching donors loses nothing. If the session was for trimmed ops, try another peer right away.
-        let trimmed_logs = std::mem::take(&mut session.trimmed_logs);
+        // Otherwise, switching donors loses nothing. If trimmed ops are missing, try another peer right away.
         self.session = None;
         members.avoid_donor(from, retry_at);
-        if let Some(donor) = most_advanced_donor(ctx, logs, members, &trimmed_logs) {
-            self.start_for_trimmed(ctx, logs, donor, trimmed_logs);
-        }
+        self.busy_donors.insert(from);
+        self.start_for_trimmed(ctx, logs, members);
     }
 
-    /// Ends the session early. Any state that it already merged stays in the replica.
+    /// Ends the session early, and frees the donor for other receivers. Any state that it already merged stays in the replica.
     fn abort(&mut self, ctx: &mut Context, reason: AbortReason) {
         if let Some(session) = self.session.take() {
+            if reason != AbortReason::LinkDown {
+                session.send_end(ctx);
+            }
             ctx.record_event(MeshEvent::RepairAborted {
                 donor: session.donor,
                 reason,
@@ -537,7 +555,7 @@ impl Repair {
         }
     }
 
-    /// Retries a deferred request when it is due, or aborts the session if the donor is gone, unresponsive or too slow.
+    /// Retries a deferred request when it is due, or aborts the session if the donor is gone or keeps stalling.
     fn check_session(&mut self, ctx: &mut Context, logs: &Logs, members: &mut Members) {
         let Some(session) = &mut self.session else {
             return;
@@ -553,7 +571,8 @@ impl Repair {
             return;
         }
 
-        if session.waited_ms(ctx.now) >= donor.stall_timeout_ms(REPAIR_TIMEOUT_MS) {
+        let stalled_ms = session.stalled_ms(ctx.now, donor);
+        if stalled_ms >= donor.stall_timeout_ms(REPAIR_TIMEOUT_MS) {
             members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_FAILED_MS));
             return self.abort(ctx, AbortReason::Timeout);
         }
@@ -565,13 +584,26 @@ impl Repair {
             overdue_ms_max /= SILENT_DONOR_DIVISOR;
         }
 
-        session.update_overdue(ctx.now, logs, members);
+        // A timeout alone would not bound the convergence time (I10): a donor that stalls repeatedly can meet every
+        // timeout and still drag the session out for minutes.
+        let mut alternatives = members.donors(ctx.now);
+        alternatives.retain(|peer| *peer != session.donor);
+        if session.reason == RepairReason::Trimmed {
+            alternatives.retain(|peer| ops_ahead(logs, *peer, &self.trimmed_logs) > 0);
+        }
+
+        let mut alternatives = alternatives
+            .into_iter()
+            .filter_map(|peer| members.get(peer));
+        if alternatives.any(|peer| stalled_ms >= peer.retry_timeout_ms()) {
+            session.overdue_ms += MAINTENANCE_MS;
+        }
         if session.overdue_ms >= overdue_ms_max {
             // Double the limit, so that a session eventually completes even if every donor is slow or only this one has
             // the state.
             self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
 
-            // Missing ops are requested from their writer first, which could lead straight back to this donor.
+            // The writer of the missing ops is always furthest ahead, which could lead straight back to this donor.
             members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_SLOW_MS));
             self.abort(ctx, AbortReason::Timeout);
         }
@@ -580,6 +612,7 @@ impl Repair {
     /// Ends any session with a disconnected peer, in either direction.
     pub(crate) fn on_link_down(&mut self, ctx: &mut Context, peer: ReplicaId) {
         self.donor.forget_peer(peer);
+        self.busy_donors.remove(&peer);
         if let Some(session) = &self.session
             && session.donor == peer
         {
@@ -590,89 +623,79 @@ impl Repair {
 
 /// Choosing a donor for ops that were trimmed.
 ///
-/// Gateways pull a log from its writer, so they all try the writer as a donor first. Waiting for the writer would
-/// serialize their sessions, even though every finished session creates another possible donor. A deferred receiver
-/// therefore switches to another peer immediately, which keeps the convergence time bounded (I10).
+/// The best donor is the peer that has the most of these ops. Waiting for it while it is busy would serialize the
+/// sessions, even though every finished session creates another possible donor. A deferred receiver therefore switches
+/// to the next best peer immediately, which keeps the convergence time bounded (I10).
 impl Repair {
-    /// Starts a session because `from` no longer retains the ops that we need from `trimmed_logs`.
-    ///
-    /// The donor is `from`, unless it is unavailable and another peer is also ahead of us in those logs.
+    /// Records that a peer no longer retains the ops that we need from the logs of `writers`, and starts a session.
     pub(crate) fn on_trimmed(
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
         members: &Members,
-        from: ReplicaId,
-        trimmed_logs: Vec<ReplicaId>,
+        writers: &[ReplicaId],
     ) {
-        if self.is_running() {
+        for &writer in writers {
+            self.trimmed_logs.insert(writer, logs.vector.seq(writer));
+        }
+        self.start_for_trimmed(ctx, logs, members);
+    }
+
+    /// Starts a session if trimmed ops are still missing, and an available peer has some of them.
+    fn start_for_trimmed(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
+        // A log that has advanced may be within reach of a pull again.
+        self.trimmed_logs.retain(|writer, head| {
+            *head == logs.vector.seq(*writer) && logs.gateways.claims(writer).next().is_some()
+        });
+        if self.trimmed_logs.is_empty() || self.is_running() {
             return;
         }
 
-        let is_available = members
-            .get(from)
-            .is_some_and(|peer| peer.is_available(ctx.now));
-        let donor = if is_available {
-            from
-        } else {
-            most_advanced_donor(ctx, logs, members, &trimmed_logs).unwrap_or(from)
-        };
-        self.start_for_trimmed(ctx, logs, donor, trimmed_logs);
+        match self.most_advanced_donor(ctx, logs, members) {
+            Some(donor) => self.start(ctx, logs, donor, RepairReason::Trimmed),
+            // Every candidate was busy, so the next search starts with the best one again.
+            None => self.busy_donors.clear(),
+        }
     }
 
-    /// Starts a session, and remembers which logs it is for in case the donor has to be replaced.
-    fn start_for_trimmed(
-        &mut self,
+    /// Returns the available peer that is furthest ahead in the trimmed logs and was not busy in this search, breaking
+    /// ties at random. Returns `None` if no such peer is ahead.
+    fn most_advanced_donor(
+        &self,
         ctx: &mut Context,
         logs: &Logs,
-        donor: ReplicaId,
-        trimmed_logs: Vec<ReplicaId>,
-    ) {
-        debug_assert!(!self.is_running());
+        members: &Members,
+    ) -> Option<ReplicaId> {
+        let mut best_donors = Vec::new();
+        let mut largest_lead = 1;
 
-        self.start(ctx, logs, donor, RepairReason::Trimmed);
-        if let Some(session) = &mut self.session {
-            session.trimmed_logs = trimmed_logs;
+        for (&id, peer) in &members.peers {
+            let can_serve = peer.is_available(ctx.now) && peer.phase() != Some(Phase::Joining);
+            if !can_serve || self.busy_donors.contains(&id) {
+                continue;
+            }
+
+            let lead = ops_ahead(logs, id, &self.trimmed_logs);
+            if lead > largest_lead {
+                largest_lead = lead;
+                best_donors.clear();
+            }
+            if lead == largest_lead {
+                best_donors.push(id);
+            }
         }
+        ctx.pick_random(&best_donors)
     }
 }
 
-/// Returns how many ops `peer` is ahead of this node, summed over the logs of `writers`.
-fn ops_ahead(logs: &Logs, peer: ReplicaId, writers: &[ReplicaId]) -> u64 {
+/// Returns how many ops `peer` is ahead of this node, summed over `trimmed_logs`.
+fn ops_ahead(logs: &Logs, peer: ReplicaId, trimmed_logs: &BTreeMap<ReplicaId, u64>) -> u64 {
     let mut total: u64 = 0;
-    for writer in writers {
+    for writer in trimmed_logs.keys() {
         if let Some(peer_seq) = logs.gateways.claimed_position(peer, writer) {
             let lead = peer_seq.saturating_sub(logs.vector.seq(*writer));
             total = total.saturating_add(lead);
         }
     }
     total
-}
-
-/// Returns the available peer that is furthest ahead in the logs of `writers`, breaking ties at random. Returns `None`
-/// if no available peer is ahead.
-fn most_advanced_donor(
-    ctx: &mut Context,
-    logs: &Logs,
-    members: &Members,
-    writers: &[ReplicaId],
-) -> Option<ReplicaId> {
-    let leads: Vec<(ReplicaId, u64)> = members
-        .peers
-        .iter()
-        .filter(|(_, peer)| peer.is_available(ctx.now) && peer.phase() != Some(Phase::Joining))
-        .map(|(id, _)| (*id, ops_ahead(logs, *id, writers)))
-        .collect();
-
-    let largest_lead = leads.iter().map(|(_, lead)| *lead).max()?;
-    if largest_lead == 0 {
-        return None;
-    }
-
-    let best_donors: Vec<_> = leads
-        .into_iter()
-        .filter(|(_, lead)| *lead == largest_lead)
-        .map(|(id, _)| id)
-        .collect();
-    ctx.pick_random(&best_donors)
 }

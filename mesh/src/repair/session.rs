@@ -12,29 +12,30 @@ use covey_crdt::id::ReplicaId;
 use covey_crdt::repair::{DiffReply, MergeError, Walk, WalkSizes};
 use serde_bytes::ByteBuf;
 
-use super::ops_ahead;
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{MAINTENANCE_MS, REPLIES_PER_REQUEST, REQUEST_BYTES_MIN};
+use crate::limits::{REPLIES_PER_REQUEST, REQUEST_BYTES_MIN};
 use crate::log::Logs;
-use crate::members::Members;
-use crate::observe::mesh_event::RepairCost;
+use crate::members::Peer;
+use crate::observe::mesh_event::{RepairCost, RepairReason};
 use crate::wire::{Message, RepairEnd, RepairReply, RepairRequest};
 
 /// A repair session in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
     pub(super) donor: ReplicaId,
+    pub(super) reason: RepairReason,
     id: u64,
     /// Tracks which parts of the two replicas still have to be compared.
     walk: Walk,
     /// The donor's digest, if a digest mismatch started the session.
     pub(super) mismatched_digest: Option<Digest>,
-    /// The logs whose ops could no longer be pulled, if that started the session.
-    pub(super) trimmed_logs: Vec<ReplicaId>,
-    /// The donor's version vector as of the first merged reply. The receiver adopts it when the session completes.
-    pub(super) first_vector: BTreeMap<ReplicaId, u64>,
+    /// Whether the replica had the donor's digest after the latest reply.
+    is_identical: bool,
+    /// The donor's version vector as of the first reply, or as of the reply that made the replicas identical. The
+    /// receiver adopts it when the session completes.
+    pub(super) merged_vector: BTreeMap<ReplicaId, u64>,
     /// The donor's version vector as of the latest reply.
     pub(super) donor_vector: BTreeMap<ReplicaId, u64>,
     /// Whether any state was merged, after which the local version vector no longer describes the replica (P4).
@@ -52,7 +53,7 @@ pub(super) struct Session {
 
 impl Session {
     /// Creates a session with a random ID. Nothing is sent until [`Self::send_request`].
-    pub(super) fn new(ctx: &mut Context, donor: ReplicaId) -> Self {
+    pub(super) fn new(ctx: &mut Context, donor: ReplicaId, reason: RepairReason) -> Self {
         let id = ctx.random();
         let request_bytes = ctx.sizes.reply_bytes.max(REQUEST_BYTES_MIN);
         let sizes = WalkSizes {
@@ -63,11 +64,12 @@ impl Session {
 
         Self {
             donor,
+            reason,
             id,
             walk: Walk::new(id, sizes),
             mismatched_digest: None,
-            trimmed_logs: Vec::new(),
-            first_vector: BTreeMap::new(),
+            is_identical: false,
+            merged_vector: BTreeMap::new(),
             donor_vector: BTreeMap::new(),
             has_merged: false,
             cost: RepairCost::default(),
@@ -83,9 +85,9 @@ impl Session {
         self.donor == from && self.id == id
     }
 
-    /// Returns whether the entire replica has been compared and merged.
+    /// Returns whether the replica has all the state that the donor had at the start.
     pub(super) fn is_done(&self) -> bool {
-        self.walk.is_done()
+        self.is_identical || self.walk.is_done()
     }
 
     pub(super) const fn has_received_nothing(&self) -> bool {
@@ -163,8 +165,9 @@ impl Session {
         }
         logs.sync_feed_positions();
 
-        if self.cost.replies == 0 {
-            self.first_vector.clone_from(&self.donor_vector);
+        self.is_identical = message.digest == logs.replica.digest().0.to_be_bytes();
+        if self.cost.replies == 0 || self.is_identical {
+            self.merged_vector.clone_from(&self.donor_vector);
         }
         self.waiting_since = now;
 
@@ -174,32 +177,6 @@ impl Session {
         self.cost.segments += u64::from(merged.segments);
         self.cost.segments_new += u64::from(merged.new_segments);
         Ok(())
-    }
-
-    /// Adds one maintenance period to the overdue time if another donor would have replied by now. Called once per
-    /// maintenance round.
-    ///
-    /// A timeout alone would not bound the convergence time (I10): a donor that stalls repeatedly can meet every
-    /// timeout and still drag the session out for minutes.
-    pub(super) fn update_overdue(&mut self, now: MonoTime, logs: &Logs, members: &Members) {
-        let waited_ms = self.waited_ms(now);
-        let is_overdue = members
-            .donors(now)
-            .into_iter()
-            .filter(|peer| self.is_alternative_donor(logs, *peer))
-            .filter_map(|peer| members.get(peer))
-            .any(|peer| waited_ms >= peer.retry_timeout_ms());
-
-        if is_overdue {
-            self.overdue_ms += MAINTENANCE_MS;
-        }
-    }
-
-    /// Returns whether `peer` could replace the donor. If the session is for trimmed logs, the peer must be ahead of us
-    /// in them.
-    fn is_alternative_donor(&self, logs: &Logs, peer: ReplicaId) -> bool {
-        peer != self.donor
-            && (self.trimmed_logs.is_empty() || ops_ahead(logs, peer, &self.trimmed_logs) > 0)
     }
 
     /// Pauses the session until the donor is ready for another request.
@@ -212,8 +189,8 @@ impl Session {
         self.retry_at
     }
 
-    /// Returns how long the session has been waiting for the next reply.
-    pub(super) const fn waited_ms(&self, now: MonoTime) -> u64 {
-        now.since_ms(self.waiting_since)
+    /// Returns how long the session has been waiting for a donor that shows no sign of sending a reply.
+    pub(super) fn stalled_ms(&self, now: MonoTime, donor: &Peer) -> u64 {
+        donor.bulk.stalled_ms(now, self.waiting_since)
     }
 }

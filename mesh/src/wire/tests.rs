@@ -55,7 +55,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         watermark: id,
         replica_ids: replica_ids.clone(),
         feeds: feeds.clone(),
-        content: [10, 11, 12],
+        bulk_sent: 10,
+        bulk_received: 11,
         reads_events: true,
         is_leaving: false,
         zone: Some("eu".to_owned()),
@@ -81,17 +82,19 @@ fn messages() -> Vec<(&'static str, Message)> {
         removed,
         added: buf(&[7; 16]),
     };
-    let content = Content {
-        class: 1,
-        serial: 2,
-        chunks: buf(&[3; 3]),
-        requested: buf(&[5; 40]),
-        unknown: buf(&[4; 20]),
+    let row = |op: &[u8], new_blocks| OpRow {
+        op: buf(op),
+        new_blocks,
+        chunk: buf(&[3; 3]),
+    };
+    let content_request = ContentRequest {
+        tip: buf(&[1; 28]),
+        after: 2,
     };
     let ops = Ops {
         replica_id: id,
         first: 1,
-        ops: vec![buf(&[2]), buf(&[3, 4])],
+        ops: vec![row(&[], 0), row(&[3, 4], 5)],
         feeds: vec![buf(&[5])],
         loads: vec![load],
         registers: vec![RegisterRow {
@@ -99,7 +102,6 @@ fn messages() -> Vec<(&'static str, Message)> {
             value: buf(&[8; 3]),
         }],
         pending: vec![pending(Some(buf(&[6; 8]))), pending(None)],
-        content: content.clone(),
     };
     let request = RepairRequest {
         session: 1,
@@ -111,6 +113,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         reply: buf(&[2; 4]),
         vector: replica_ids.clone(),
         targets: buf(&[4; 24]),
+        digest: [5; 16],
         has_more: true,
     };
     let transfer = TransferRequest {
@@ -137,23 +140,41 @@ fn messages() -> Vec<(&'static str, Message)> {
                 cluster: "prod".to_owned(),
             }),
         ),
-        ("ops", Message::Ops(Box::new(ops))),
+        ("ops", Message::Ops(Box::new(ops.clone()))),
         (
             "pull",
             Message::Pull(Pull {
                 replica_ids: replica_ids.clone(),
                 feeds: feeds.clone(),
+                bytes_max: 32_768,
             }),
         ),
-        ("trimmed", Message::Trimmed(Trimmed { replica_ids, feeds })),
+        ("pulled-ops", Message::PulledOps(Box::new(ops))),
+        (
+            "pull-end",
+            Message::PullEnd(PullEnd {
+                has_more: true,
+                trimmed_logs: replica_ids,
+                trimmed_feeds: feeds,
+            }),
+        ),
         (
             "content-request",
-            Message::ContentRequest(ContentRequest {
-                tips: buf(&[1; 20]),
-                resend: true,
+            Message::ContentRequest(content_request.clone()),
+        ),
+        (
+            "content-reply",
+            Message::ContentReply(ContentReply {
+                request: content_request,
+                chunk: buf(&[4; 3]),
             }),
         ),
-        ("content", Message::Content(content)),
+        (
+            "repair-content",
+            Message::RepairContent(RepairContent {
+                chunks: buf(&[6; 3]),
+            }),
+        ),
         ("repair-request", Message::RepairRequest(request)),
         ("repair-reply", Message::RepairReply(Box::new(reply))),
         (
@@ -320,9 +341,11 @@ fn a_kind_without_golden_bytes_does_not_compile() {
             Message::OtherCluster(_) => "other-cluster",
             Message::Ops(_) => "ops",
             Message::Pull(_) => "pull",
-            Message::Trimmed(_) => "trimmed",
+            Message::PulledOps(_) => "pulled-ops",
+            Message::PullEnd(_) => "pull-end",
             Message::ContentRequest(_) => "content-request",
-            Message::Content(_) => "content",
+            Message::ContentReply(_) => "content-reply",
+            Message::RepairContent(_) => "repair-content",
             Message::RepairRequest(_) => "repair-request",
             Message::RepairReply(_) => "repair-reply",
             Message::RepairDeferred(_) => "repair-deferred",

@@ -421,6 +421,14 @@ impl World {
         if self.is_outdated(&event) {
             return true;
         }
+        if let Event::Deliver { route, .. } = &event
+            && let Some(frame) = self.network.next(*route)
+            && frame.due_us > at_us
+        {
+            // The frame has been postponed since this delivery was scheduled.
+            self.queue.push(frame.due_us, (cause, event));
+            return true;
+        }
 
         // Hash and describe the event first, because executing a delivery consumes its frame.
         let next_frame = if let Event::Deliver { route, .. } = &event {
@@ -451,10 +459,7 @@ impl World {
             Event::Deliver { route, connection } => {
                 !self.network.is_up(route.from, route.to)
                     || self.network.connection(route.from, route.to) != *connection
-                    || self
-                        .network
-                        .next(*route)
-                        .is_none_or(|frame| frame.due_us > self.now_us)
+                    || self.network.next(*route).is_none()
             }
             _ => false,
         }

@@ -182,8 +182,8 @@ impl World {
             return;
         }
 
-        let is_repair = covey_mesh::frame_kind(bytes)
-            .is_some_and(|kind| kind.starts_with("Repair") || kind.starts_with("Content"));
+        let is_repair =
+            covey_mesh::frame_kind(bytes).is_some_and(|kind| kind.starts_with("Repair"));
         if !is_repair {
             let (frames, total_bytes) = &mut self.slots[from].idle_traffic;
             *frames += 1;

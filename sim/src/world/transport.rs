@@ -95,15 +95,6 @@ impl World {
     /// Delivers a route's next frame and schedules the one after it. Suspends the route instead if it is partitioned or
     /// the receiver is paused.
     pub(super) fn deliver(&mut self, route: Route) {
-        // The frame that this delivery was scheduled for may have been rescheduled.
-        if self
-            .network
-            .next(route)
-            .is_none_or(|frame| frame.due_us > self.now_us)
-        {
-            return;
-        }
-
         let Route { from, to, .. } = route;
         if !self.network.is_reachable(from, to) || self.slots[to].is_paused() {
             self.increment_counter("frame-delayed");

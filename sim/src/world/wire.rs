@@ -57,9 +57,9 @@ const DIGEST_ENTRY_BYTES: usize = 16 + 1;
 pub struct WireBytes {
     /// Pushed cache updates, load and registers.
     pub updates: f64,
-    /// Version vectors, pulls and other control messages.
+    /// Version vectors, requests and other control messages.
     pub exchanges: f64,
-    /// Anti-entropy sessions and state transfers.
+    /// Pulled updates, anti-entropy sessions and state transfers.
     pub repair: f64,
     /// Summaries for the dashboard.
     pub summaries: f64,

@@ -41,7 +41,7 @@ fn pushes_stay_within_their_budget_per_turn_i9() {
 
 #[test]
 fn replies_to_pulls_stay_within_their_budget_per_turn_i9() {
-    for (chains, blocks) in [(40, 10_000), (4_000, 8), (4_000, 5), (8_000, 2)] {
+    for (chains, blocks) in [(40, 10_000), (16_000, 2)] {
         let mut net = Net::mesh(&["a", "b"]);
         net.probe(0, "t");
         net.run(50);
@@ -51,7 +51,11 @@ fn replies_to_pulls_stay_within_their_budget_per_turn_i9() {
         net.turn_bytes.clear();
         net.link(0, 1);
         net.run(8_000);
-        let most = most(&net, Class::Control);
+        assert!(
+            most(&net, Class::Control) < 2_000,
+            "heartbeats have their queue to themselves"
+        );
+        let most = most(&net, Class::Repair);
         assert!(
             most > PULL_BYTES_MAX / 2 && most <= PULL_BYTES_MAX + FRAME_BYTES_MAX / 2,
             "{chains}: {most}"
@@ -99,12 +103,12 @@ fn held_ops_are_bounded_in_bytes_and_dropped_ones_are_pulled_i9() {
     );
     net.probe(0, "t");
     net.run(50);
-    net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
+    net.pause_pushes(0, 1);
     let first = net.seq(0, 0) + 1;
     place_chains(&mut net, 0, 200, 2);
     // All ops but the first one arrive.
     for (seq, op) in net.nodes[0].own_ops(first + 1) {
-        let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
+        let ops = vec![bare_row(&op)];
         net.deliver(
             0,
             1,

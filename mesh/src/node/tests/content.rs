@@ -1,34 +1,31 @@
-//! Hazards of chain content: sent twice, missing, or recorded for the wrong peer or run (R10).
+//! Hazards of chain content: sent twice, or missing (R10).
 
 use covey_crdt::codec::decode_chunks;
-use serde_bytes::ByteBuf;
 
 use super::*;
+use crate::limits::BULK_FRAME_MS_MAX;
 use crate::observe::mesh_event::RepairReason;
-use crate::wire::{ContentRequest, Ops};
+use crate::wire::Ops;
 
-/// Hashes that `a` sent to `b`.
-fn hashes_sent(net: &Net) -> usize {
-    let chunks = |message: &Message| {
-        let pushed = if let Message::Ops(ops) = message {
-            Some(&ops.content)
-        } else {
-            None
-        };
-        let content = if let Message::Content(content) = message {
-            Some(content)
-        } else {
-            pushed
-        };
-        content.map_or_else(Vec::new, |content| {
-            decode_chunks(&content.chunks).expect("chunks")
-        })
-    };
-    let sent = net
-        .sent
-        .iter()
-        .filter(|(from, to, _)| (*from, *to) == (0, 1));
-    sent.flat_map(|(.., message)| chunks(message))
+/// Returns how many block hashes were sent to a node.
+pub(super) fn hashes_sent_to(net: &Net, receiver: usize) -> usize {
+    let mut encoded = Vec::new();
+    for (_, to, message) in &net.sent {
+        if *to != receiver {
+            continue;
+        }
+        if let Message::Ops(frame) | Message::PulledOps(frame) = message {
+            encoded.extend(frame.ops.iter().map(|row| &row.chunk));
+        } else if let Message::ContentReply(reply) = message {
+            encoded.push(&reply.chunk);
+        } else if let Message::RepairContent(content) = message {
+            encoded.push(&content.chunks);
+        }
+    }
+
+    encoded
+        .into_iter()
+        .flat_map(|chunks| decode_chunks(chunks).expect("chunks"))
         .map(|chunk| chunk.hashes.len())
         .sum()
 }
@@ -42,35 +39,57 @@ fn requests(net: &Net) -> usize {
 }
 
 #[test]
-fn content_is_sent_once_per_link_and_again_on_a_new_one_r10() {
+fn each_hash_reaches_a_peer_once_however_many_gateways_serve_the_conversation_r10() {
+    let mut net = Net::mesh(&["a", "b", "c", "d", "listener"]);
+    net.probe(0, "t");
+    net.run(50);
+
+    for turn in 1..=20 {
+        net.place(turn as usize % 4, 0..turn * 50);
+        net.run(20);
+    }
+
+    assert!(net.is_equal(0, 4));
+    assert_eq!((hashes_sent_to(&net, 4), requests(&net)), (1_000, 0));
+}
+
+#[test]
+fn a_new_link_does_not_repeat_hashes_r10() {
     let mut net = Net::mesh(&["a", "b"]);
     net.probe(0, "t");
     net.place(0, 0..100);
     net.run(50);
-    assert_eq!(hashes_sent(&net), 100);
-    net.sent.clear();
-    net.place(0, 0..160);
-    net.place(0, 0..160);
-    net.run(50);
-    assert_eq!(hashes_sent(&net), 60, "only new content");
+
     net.cut(0, 1);
     net.link(0, 1);
-    net.run(600);
-    net.sent.clear();
-    net.place(0, 0..160);
+    assert_eq!(hashes_sent_for(&mut net, 0..160), 60);
+}
+
+/// Hazard: a push overtakes the op from another gateway that brings its prefix.
+#[test]
+fn an_op_whose_prefix_is_delayed_does_not_wait_for_the_slow_link() {
+    let mut net = Net::mesh(&["a", "b", "c"]);
+    net.probe(0, "t");
     net.run(50);
-    assert_eq!(hashes_sent(&net), 160, "the peer may have restarted");
-    assert!(net.is_equal(0, 1));
-    assert_eq!(requests(&net), 0);
+    for class in Class::ALL {
+        net.slow_ms.insert((0, 2, class), 900);
+    }
+
+    net.place(0, 0..10_000);
+    net.run(10);
+    net.place(1, 0..10_001);
+    net.run(20);
+
+    assert_eq!(net.blocks(2), 10_001);
 }
 
 /// Delivers the last op of `a` to `b` without its chain content.
 fn deliver_without_content(net: &mut Net, chain: &[u64]) {
-    net.input(0, Input::Link(Link::Blocked(net.replica_id(1))));
+    net.pause_pushes(0, 1);
     net.place(0, chain.iter().copied());
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
-    let ops = vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))];
+    let ops = vec![bare_row(&op)];
     net.deliver(
         0,
         1,
@@ -106,7 +125,7 @@ fn missing_content_is_requested_at_once_and_without_a_session_r10() {
 
 /// Hazard: two logs wait for one long chain. Each reply leads to two requests, so their number grows exponentially.
 #[test]
-fn logs_that_wait_for_the_same_chain_share_its_requests() {
+fn logs_that_wait_for_the_same_chain_do_not_multiply_its_requests() {
     let mut net = Net::mesh_of(
         &["a", "b", "c"],
         Sizes {
@@ -117,7 +136,7 @@ fn logs_that_wait_for_the_same_chain_share_its_requests() {
     net.probe(0, "t");
     net.run(50);
     for nth in 0..2 {
-        net.input(nth, Input::Link(Link::Blocked(net.replica_id(2))));
+        net.pause_pushes(nth, 2);
     }
     net.place(0, 0..1_000);
     net.run(100);
@@ -125,10 +144,7 @@ fn logs_that_wait_for_the_same_chain_share_its_requests() {
     for nth in 0..2 {
         let seq = net.seq(nth, nth);
         let op = net.nodes[nth].own_ops(seq).pop().expect("the last op").1;
-        let (replica_id, ops) = (
-            net.replica_id(nth).into(),
-            vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))],
-        );
+        let (replica_id, ops) = (net.replica_id(nth).into(), vec![bare_row(&op)]);
         net.deliver(
             0,
             2,
@@ -159,10 +175,7 @@ fn content_that_its_sender_no_longer_has_comes_from_another_peer() {
     // The op arrives from a gateway that is gone when its content is requested.
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
-    let (replica_id, ops) = (
-        net.replica_id(0).into(),
-        vec![ByteBuf::from(covey_crdt::codec::encode_op(&op))],
-    );
+    let (replica_id, ops) = (net.replica_id(0).into(), vec![bare_row(&op)]);
     net.freeze(0);
     net.deliver(
         0,
@@ -180,49 +193,8 @@ fn content_that_its_sender_no_longer_has_comes_from_another_peer() {
     assert!(net.is_equal(1, 2) && net.blocks(1) == 3);
 }
 
-/// Hazard: one missing chain makes the sender repeat all chains that the peer has.
 #[test]
-fn a_missing_chain_does_not_clear_the_record_of_other_content_r10() {
-    let mut net = Net::mesh(&["a", "b"]);
-    net.probe(0, "t");
-    net.place(0, 0..100);
-    net.place(0, 1_000..1_050);
-    net.run(600);
-    let tip = net.nodes[0]
-        .own_ops(3)
-        .pop()
-        .and_then(|(_, op)| op.tip())
-        .expect("a placement");
-    let tips = [
-        &tip.path.0.to_le_bytes()[..],
-        [tip.depth, tip.tags.block, tip.tags.anchor]
-            .map(u32::to_le_bytes)
-            .as_flattened(),
-    ]
-    .concat();
-    net.sent.clear();
-    net.deliver(
-        1,
-        0,
-        &Message::ContentRequest(ContentRequest {
-            tips: ByteBuf::from(tips),
-            resend: false,
-        }),
-    );
-    assert_eq!(
-        hashes_sent(&net),
-        50,
-        "the record was wrong about this chain"
-    );
-    net.sent.clear();
-    net.place(0, 0..110);
-    net.run(20);
-    assert_eq!(hashes_sent(&net), 10);
-    assert!(net.is_equal(0, 1));
-}
-
-#[test]
-fn a_run_whose_number_is_used_again_is_sent_again_r10() {
+fn a_chain_that_no_worker_caches_any_more_is_sent_again_r10() {
     let mut net = Net::mesh_of(
         &["a", "b"],
         Sizes {
@@ -243,68 +215,49 @@ fn a_run_whose_number_is_used_again_is_sent_again_r10() {
         "the chain has no references left"
     );
     net.sent.clear();
-    net.place(0, [7, 8, 9]);
+    net.place(0, [1, 2, 3]);
     net.run(50);
-    assert_eq!((hashes_sent(&net), requests(&net)), (3, 0));
+    assert_eq!((hashes_sent_to(&net, 1), requests(&net)), (3, 0));
     assert!(net.is_equal(0, 1));
 }
 
-/// Hazard: a push overtakes the bulk data that contains its chain, and cannot be applied.
+/// Hazard: the writer still stores an evicted chain for late ops, and takes its peers to have that chain too.
 #[test]
-fn a_push_contains_content_that_is_still_in_transit_in_a_slower_class() {
-    let mut net = Net::mesh_of(
-        &["a", "b"],
-        Sizes {
-            log_bytes: 1,
-            unused_blocks: 0,
-            ..Sizes::default()
-        },
-    );
+fn an_evicted_chain_is_sent_again_although_its_writer_still_stores_it() {
+    let mut net = Net::mesh(&["a", "b"]);
+    net.nodes[1].logs.replica.set_unused_max(0);
     net.probe(0, "t");
-    net.run(300);
-    net.cut(0, 1);
     net.place(0, 0..100);
     net.run(300);
-    net.slow_ms.insert((0, 1, Class::Repair), 300);
-    net.link(0, 1);
-    net.run_until(2_000, |net| {
-        net.sent
-            .iter()
-            .any(|(.., message)| matches!(message, Message::RepairReply(_)))
-    });
-    net.place(0, 0..101);
-    net.run(10);
-    assert_eq!(requests(&net), 0);
-    net.run(3_000);
-    assert!(net.is_equal(0, 1));
-    assert_eq!(requests(&net), 0);
-}
 
-/// Hazard: the ops that wait for a blocked peer keep an evicted chain at the sender. It takes the other peers to have
-/// the chain, too.
-#[test]
-fn an_evicted_chain_is_sent_again_although_a_blocked_peer_keeps_it_stored() {
-    let mut net = Net::mesh_of(
-        &["a", "b", "c"],
-        Sizes {
-            unused_blocks: 0,
-            ..Sizes::default()
-        },
-    );
-    net.probe(0, "t");
-    net.run(300);
-    net.input(0, Input::Link(Link::Blocked(net.replica_id(2))));
-    net.place(0, 0..100);
-    net.run(300);
     net.input(0, Input::Local(Local::Reset { worker: worker() }));
-    net.run(crate::limits::STAGED_TTL_MS + 300);
+    net.run(300);
     assert_eq!(
         [0, 1].map(|nth| net.nodes[nth].replica().chains().blocks()),
         [100, 0]
     );
+
     net.place(0, 0..110);
     net.run(10);
     assert_eq!((net.blocks(1), requests(&net)), (110, 0));
+}
+
+/// Hazard: chunks that were sent ahead of their op stay pinned after the chain's eviction.
+#[test]
+fn the_chunks_of_a_long_chain_are_freed_with_it() {
+    let sizes = Sizes {
+        unused_blocks: 0,
+        ..Sizes::default()
+    };
+    let mut net = Net::mesh_of(&["a", "b"], sizes);
+    net.probe(0, "t");
+    net.place(0, 0..10_000);
+    net.run(50);
+    assert_eq!((net.blocks(1), requests(&net)), (10_000, 0));
+
+    net.input(0, Input::Local(Local::Reset { worker: worker() }));
+    net.run(BULK_FRAME_MS_MAX + 1_000);
+    assert_eq!(net.nodes[1].replica().chains().blocks(), 0);
 }
 
 /// Retained ops keep no chains. A pull needs a session only if much was evicted in the meantime.
@@ -327,7 +280,7 @@ fn ops_with_evicted_chains_are_pulled_or_repaired() {
             matches!(
                 event,
                 MeshEvent::RepairStarted {
-                    reason: RepairReason::Unresolved,
+                    reason: RepairReason::Trimmed,
                     ..
                 }
             )
@@ -343,7 +296,7 @@ fn hashes_sent_for(net: &mut Net, chain: std::ops::Range<u64>) -> usize {
     net.sent.clear();
     net.place(0, chain);
     net.run(50);
-    hashes_sent(net)
+    hashes_sent_to(net, 1)
 }
 
 #[test]
@@ -366,37 +319,6 @@ fn content_from_a_push_or_a_repair_is_not_sent_back_r10() {
     net.run(300);
     net.link(0, 1);
     assert_eq!(hashes_sent_for(&mut net, 1_000..1_301), 1);
-}
-
-#[test]
-fn a_merged_run_is_not_sent_again_r10() {
-    let mut net = Net::mesh_of(
-        &["a", "b"],
-        Sizes {
-            log_bytes: 1,
-            unused_blocks: 0,
-            ..Sizes::default()
-        },
-    );
-    let (started_at, capacity_tokens) = (net.incarnation(0), Some(300 * 64));
-    net.input(
-        0,
-        Input::Local(Local::Probed {
-            worker: worker(),
-            started_at,
-            boot_id: boot_id("t"),
-            capacity_tokens,
-        }),
-    );
-    net.place(0, (0..10).chain(900..905));
-    net.place(0, 0..300);
-    assert_eq!(
-        (
-            hashes_sent_for(&mut net, 0..300),
-            net.nodes[0].replica().chains().runs()
-        ),
-        (0, 1)
-    );
 }
 
 /// Hazard: ops wait for the content of all other pulled ops, which grows faster than pulls deliver it.

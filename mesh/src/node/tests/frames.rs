@@ -1,7 +1,6 @@
 //! Hazards of frames: newer versions, damage, numbers that no log reaches, senders that were not accepted.
 
-use covey_crdt::codec::encode_op;
-use covey_crdt::op::{Op, WorkerUpdate};
+use covey_crdt::op::WorkerUpdate;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 use serde_bytes::ByteBuf;
 
@@ -13,7 +12,7 @@ use crate::wire::{Exchange, Ops, Pull};
 fn pull(replica_ids: Vec<u8>) -> Message {
     Message::Pull(Pull {
         replica_ids: ByteBuf::from(replica_ids),
-        feeds: Vec::new(),
+        ..Pull::default()
     })
 }
 
@@ -84,7 +83,10 @@ fn a_malformed_frame_closes_its_link_and_changes_nothing() {
 #[test]
 fn a_number_that_no_log_reaches_is_malformed() {
     let beyond = ByteBuf::from(encode_positions([(ReplicaId(9), SEQ_MAX + 1)]));
-    let op = ByteBuf::from(vec![0]);
+    let op = OpRow {
+        op: ByteBuf::from(vec![0]),
+        ..OpRow::default()
+    };
     for message in [
         Message::Exchange(Box::new(Exchange {
             replica_ids: beyond,
@@ -180,7 +182,7 @@ fn extreme_numbers_from_one_peer_do_not_break_the_links_to_others() {
     let huge_incarnation = Message::Ops(Box::new(Ops {
         replica_id: ReplicaId(9).into(),
         first: 1,
-        ops: vec![ByteBuf::from(encode_op(&update))],
+        ops: vec![bare_row(&update)],
         ..Ops::default()
     }));
 

@@ -50,6 +50,16 @@ fn frames() -> Vec<Bytes> {
     net.link(0, 1);
     net.run(3_000);
     feed_fixtures::play(&mut net);
+    // A short gap is pulled, and a long one repaired.
+    for placements in [1, 10] {
+        net.cut(0, 1);
+        for chain in 0..placements {
+            net.place(0, [1_000 * placements + chain]);
+        }
+        net.run(200);
+        net.link(0, 1);
+        net.run(1_000);
+    }
     net.place(0, 0..20_000);
     net.run(100);
     let tip = net.nodes[0]
@@ -57,12 +67,21 @@ fn frames() -> Vec<Bytes> {
         .iter()
         .find_map(|(_, op)| op.tip())
         .expect("a placement");
-    let tips = ByteBuf::from([&tip.path.0.to_le_bytes()[..], &tip.depth.to_le_bytes()].concat());
+    let fields = [tip.depth, tip.tags.block, tip.tags.anchor].map(u32::to_le_bytes);
+    let tip = ByteBuf::from([&tip.path.0.to_le_bytes()[..], fields.as_flattened()].concat());
+    net.deliver(
+        1,
+        0,
+        &Message::ContentRequest(ContentRequest {
+            tip: tip.clone(),
+            after: 0,
+        }),
+    );
     let rare = [
         Message::OtherCluster(OtherCluster {
             cluster: "other".to_owned(),
         }),
-        Message::ContentRequest(ContentRequest { tips, resend: true }),
+        Message::ContentRequest(ContentRequest { tip, after: 1 }),
         Message::RepairDeferred(RepairDeferred {
             session: 1,
             retry_after_ms: 0,
@@ -75,7 +94,7 @@ fn frames() -> Vec<Bytes> {
         let kind = frame_kind(&frame).expect("a frame has a kind").to_owned();
         kinds.entry(kind).or_default().push(frame);
     }
-    assert_eq!(kinds.len(), 14, "{:?}", kinds.keys());
+    assert_eq!(kinds.len(), 16, "{:?}", kinds.keys());
     // Otherwise most frames would be exchanges.
     let some = |frames: Vec<Bytes>| frames.into_iter().rev().take(FRAMES_PER_KIND);
     kinds.into_values().flat_map(some).collect()

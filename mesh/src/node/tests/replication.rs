@@ -25,36 +25,6 @@ fn ops_arrive_at_every_peer_and_states_are_equal() {
     );
 }
 
-#[test]
-fn a_frame_sent_to_several_peers_contains_content_only_once_per_link() {
-    let mut net = Net::mesh(&["a", "b", "c"]);
-    net.probe(0, "boot");
-    net.run(600);
-    net.sent.clear();
-    net.place(0, 0..100);
-    net.run(10);
-    net.place(0, 0..101);
-    net.run(10);
-    let sizes: Vec<usize> = net
-        .sent
-        .iter()
-        .filter(|(from, to, _)| (*from, *to) == (0, 1))
-        .filter_map(|(.., message)| {
-            if let Message::Ops(ops) = message {
-                Some(ops)
-            } else {
-                None
-            }
-        })
-        .filter(|ops| !ops.ops.is_empty())
-        .map(|ops| ops.content.chunks.len())
-        .collect();
-    assert!(
-        sizes.len() == 2 && sizes[0] > 800 && sizes[1] < 200,
-        "{sizes:?}"
-    );
-}
-
 /// Hazard: a chain of a megabyte of hashes is encoded in one turn, or never arrives.
 #[test]
 fn a_very_long_chain_arrives_in_bounded_frames() {

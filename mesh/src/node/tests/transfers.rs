@@ -9,7 +9,7 @@ use super::*;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::TRANSFER_CHUNK_BYTES;
 use crate::observe::inspection::{PAGE_STORED, Page, Query};
-use crate::wire::{FeedRow, TransferChunk, TransferRequest, Trimmed};
+use crate::wire::{FeedRow, PullEnd, TransferChunk, TransferRequest};
 
 /// Two gateways and a feed with a large state that no log leads to.
 fn large() -> Net {
@@ -166,9 +166,9 @@ fn chunks_and_replies_that_were_not_requested_change_nothing() {
     net.deliver(
         1,
         0,
-        &Message::Trimmed(Trimmed {
-            feeds,
-            ..Trimmed::default()
+        &Message::PullEnd(PullEnd {
+            trimmed_feeds: feeds,
+            ..PullEnd::default()
         }),
     );
     let (to, state) = (net.replica_id(1), Some(Bytes::from_static(b"x")));

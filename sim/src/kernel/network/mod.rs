@@ -345,6 +345,15 @@ impl Network {
             is_blocked = queued.is_blocked;
         }
 
+        for (to, delay_us) in self.paths.overtaken(route, departure_us, frame.wire_bytes) {
+            let bulk = self.stream(Route {
+                from: route.from,
+                to,
+                class: Class::Repair,
+            });
+            self.streams[bulk].postpone_unsent(departure_us, delay_us);
+        }
+
         let Some(transit) = self.paths.transmit(route, departure_us, frame.wire_bytes) else {
             return Sent::Lost;
         };

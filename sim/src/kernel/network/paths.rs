@@ -3,10 +3,14 @@
 //! A lost packet delays its frame until QUIC would have retransmitted it (RFC 9002, section 6). The stream then holds back
 //! the frames behind it, which is head-of-line blocking.
 //!
+//! Bulk data has the lowest stream priority, so it only gets the bandwidth that the other frames leave.
+//!
 //! There is deliberately no congestion control. Real QUIC also slows down after losses, so the model is optimistic about
 //! bulk transfers over lossy paths.
 
 use std::collections::BTreeMap;
+
+use covey_mesh::class::Class;
 
 use super::Route;
 use crate::kernel::Random;
@@ -60,6 +64,19 @@ struct Bandwidth {
     setting: usize,
 }
 
+impl Bandwidth {
+    const fn duration_us(self, bytes: u64) -> u64 {
+        (bytes * 1_000_000).div_ceil(self.bytes_per_s)
+    }
+}
+
+/// When a bottleneck will have sent the frames that are waiting for it, in virtual microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+struct Backlog {
+    urgent_until_us: u64,
+    bulk_until_us: u64,
+}
+
 /// When a frame is sent for the last time, and when it arrives, in virtual microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transit {
@@ -75,8 +92,8 @@ pub(super) struct Paths {
     paths: Vec<Path>,
     /// When each path last carried a frame.
     last_sent_us: Vec<u64>,
-    /// For each sender and bandwidth setting, when the backlog will have been sent.
-    busy_until_us: BTreeMap<(usize, usize), u64>,
+    /// The backlog for each sender and bandwidth setting.
+    backlogs: BTreeMap<(usize, usize), Backlog>,
     /// A connection breaks if a packet needs this long.
     idle_timeout_us: u64,
     delays: Random,
@@ -89,7 +106,7 @@ impl Paths {
             nodes,
             paths: vec![Path::default(); nodes * nodes],
             last_sent_us: vec![0; nodes * nodes],
-            busy_until_us: BTreeMap::new(),
+            backlogs: BTreeMap::new(),
             idle_timeout_us: idle_timeout_ms * 1_000,
             delays: Random::new(seed, "delays"),
             losses: Random::new(seed, "losses"),
@@ -102,7 +119,7 @@ impl Paths {
         plan: &'a NetworkPlan,
         faults: impl Iterator<Item = &'a PathOverride>,
     ) {
-        self.busy_until_us.clear();
+        self.backlogs.clear();
         self.paths.fill(Path {
             delay_us: plan.delay_us(),
             jitter_us: plan.jitter_ms * 1_000,
@@ -232,16 +249,51 @@ impl Paths {
         })
     }
 
-    /// Queues bytes at a bottleneck, first come, first served, and returns when they will have been sent.
+    /// Queues bytes at a bottleneck, and returns when they will have been sent. Bulk data waits for everything else, and
+    /// may be postponed further by later frames.
     fn enqueue(&mut self, route: Route, bandwidth: Bandwidth, now_us: u64, bytes: u64) -> u64 {
-        let duration_us = (bytes * 1_000_000).div_ceil(bandwidth.bytes_per_s);
-        let busy_until_us = self
-            .busy_until_us
+        let duration_us = bandwidth.duration_us(bytes);
+        let backlog = self
+            .backlogs
             .entry((route.from, bandwidth.setting))
             .or_default();
+        let start_us = now_us.max(backlog.urgent_until_us);
 
-        *busy_until_us = now_us.max(*busy_until_us) + duration_us;
-        *busy_until_us
+        if route.class == Class::Repair {
+            backlog.bulk_until_us = start_us.max(backlog.bulk_until_us) + duration_us;
+            return backlog.bulk_until_us;
+        }
+
+        if backlog.bulk_until_us > now_us {
+            backlog.bulk_until_us += duration_us;
+        }
+        backlog.urgent_until_us = start_us + duration_us;
+        backlog.urgent_until_us
+    }
+
+    /// Returns the receivers whose queued bulk data is overtaken if `bytes` bytes are sent on `route`, each with the
+    /// resulting delay in microseconds.
+    pub(super) fn overtaken(&self, route: Route, now_us: u64, bytes: u64) -> BTreeMap<usize, u64> {
+        let mut delays_us = BTreeMap::new();
+        if route.class == Class::Repair || self.is_dead(route.from, route.to) {
+            return delays_us;
+        }
+
+        for bandwidth in self.path(route.from, route.to).bottlenecks() {
+            let backlog = self.backlogs.get(&(route.from, bandwidth.setting));
+            if backlog.is_none_or(|backlog| backlog.bulk_until_us <= now_us) {
+                continue;
+            }
+
+            for receiver in 0..self.nodes {
+                let mut bottlenecks = self.path(route.from, receiver).bottlenecks();
+                if bottlenecks.any(|other| other.setting == bandwidth.setting) {
+                    let delay_us: &mut u64 = delays_us.entry(receiver).or_default();
+                    *delay_us = bandwidth.duration_us(bytes).max(*delay_us);
+                }
+            }
+        }
+        delays_us
     }
 
     /// Draws the time that a frame loses to retransmissions, or `None` if that exceeds the idle timeout.

@@ -75,6 +75,16 @@ impl FrameStream {
         unsent
     }
 
+    /// Delays the frames from the first one that has not left its sender by `now_us`.
+    pub(super) fn postpone_unsent(&mut self, now_us: u64, delay_us: u64) {
+        let frames = self.frames.iter_mut();
+        for frame in frames.skip_while(|frame| frame.departure_us <= now_us) {
+            frame.departure_us += delay_us;
+            frame.due_us += delay_us;
+            self.last_us = frame.due_us;
+        }
+    }
+
     /// Removes the first frame, and returns it with the time of the next delivery.
     pub(super) fn take(&mut self, now_us: u64) -> Option<(Frame, Option<u64>)> {
         let frame = self.frames.pop_front()?;

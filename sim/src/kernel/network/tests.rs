@@ -186,7 +186,7 @@ fn a_lost_packet_costs_a_round_trip_and_blocks_the_frames_behind_it() {
 }
 
 #[test]
-fn all_peers_and_classes_share_a_senders_bandwidth() {
+fn all_peers_share_a_senders_bandwidth_and_bulk_data_goes_last() {
     let plan = NetworkPlan {
         bytes_per_s: Some(1_000),
         ..NetworkPlan::default()
@@ -200,7 +200,11 @@ fn all_peers_and_classes_share_a_senders_bandwidth() {
         transit_ms(&mut network, Route { from: 2, ..repair }, 0),
         100
     );
-    assert_eq!(transit_ms(&mut network, route(Class::Control), 0), 300);
+    assert_eq!(transit_ms(&mut network, route(Class::Control), 0), 100);
+    assert_eq!(
+        network.next(repair).map(|frame| frame.departure_us),
+        Some(200_000)
+    );
     assert_eq!(transit_ms(&mut network, repair, 0), 400);
 }
 

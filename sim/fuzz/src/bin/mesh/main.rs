@@ -23,7 +23,7 @@ const END_MS: u64 = 1_500;
 const RARE_FRAMES: [&[u8]; 4] = [
     b"\x81\xa8MeshFull\x91\x02",
     b"\x81\xacOtherCluster\x91\xa1o",
-    b"\x81\xaeContentRequest\x92\xc4\x0c\x0a\0\0\0\0\0\0\0\x02\0\0\0\xc3",
+    b"\x81\xaeContentRequest\x92\xc4\x1c\x0a\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0\0",
     b"\x81\xaeRepairDeferred\x93\x01\x0a\xc2",
 ];
 
