@@ -7,6 +7,7 @@
 //! The tests check that equal version vectors imply equal state (I1), memory is bounded (I9), replicas converge once
 //! faults stop (I10), and mesh faults never fail a request (I11).
 
+mod catching_up;
 mod cloned;
 mod contract;
 mod failing_disk;

@@ -1,6 +1,7 @@
 //! A simulated network that carries datagrams in virtual time.
 //!
-//! It models delay, reordering, loss, duplication, a path MTU, partitions, bounded receive queues and NAT rebinding.
+//! It models delay, bandwidth, reordering, loss, duplication, a path MTU, partitions, bounded receive queues and NAT
+//! rebinding.
 //! Each datagram's time, addresses and size go into a trace hash, so that tests can check determinism.
 
 use std::cmp::Reverse;
@@ -20,6 +21,11 @@ use super::rng::SeededRng;
 /// Capacity of a port's receive queue. Further datagrams are dropped.
 pub(super) const INBOX_MAX: usize = 512;
 
+/// A bottleneck drops the datagrams that would have to wait longer than this.
+const BOTTLENECK_BUFFER: Duration = Duration::from_millis(100);
+/// The IPv4 and UDP headers of a datagram.
+const HEADER_BYTES: u64 = 20 + 8;
+
 /// Properties of all paths.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Paths {
@@ -30,6 +36,8 @@ pub(super) struct Paths {
     pub(super) duplicate_permille: u64,
     /// Larger datagrams are dropped.
     pub(super) mtu_bytes: usize,
+    /// How much each port can send.
+    pub(super) bytes_per_s: Option<u64>,
 }
 
 impl Paths {
@@ -41,6 +49,7 @@ impl Paths {
             loss_permille: 0,
             duplicate_permille: 0,
             mtu_bytes: 1_500,
+            bytes_per_s: None,
         }
     }
 }
@@ -74,6 +83,8 @@ struct State {
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     /// The public address of each port that is behind a NAT.
     visible: BTreeMap<SocketAddr, SocketAddr>,
+    /// When each port's bottleneck will have sent its queued datagrams.
+    busy_until: BTreeMap<SocketAddr, Instant>,
     due: BinaryHeap<Reverse<Flight>>,
     in_transit: BTreeMap<Flight, (SocketAddr, Datagram)>,
     sequence: u64,
@@ -122,6 +133,7 @@ impl Network {
             inboxes: BTreeMap::new(),
             cut: BTreeSet::new(),
             visible: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             due: BinaryHeap::new(),
             in_transit: BTreeMap::new(),
             sequence: 0,
@@ -286,6 +298,11 @@ impl State {
         self.counts.sent += 1;
         self.record(at_us, own, to, bytes.len());
 
+        let Some(now) = self.pass_bottleneck(own, bytes.len(), now) else {
+            self.counts.overflowed += 1;
+            return;
+        };
+
         let owner = self
             .visible
             .iter()
@@ -324,6 +341,22 @@ impl State {
                 );
             }
         }
+    }
+
+    /// Queues a datagram behind its port's bandwidth limit. Returns when it leaves, or `None` if the buffer is full.
+    fn pass_bottleneck(&mut self, own: SocketAddr, bytes: usize, now: Instant) -> Option<Instant> {
+        let Some(bytes_per_s) = self.paths.bytes_per_s else {
+            return Some(now);
+        };
+
+        let busy_until = self.busy_until.entry(own).or_insert(now);
+        if *busy_until > now + BOTTLENECK_BUFFER {
+            return None;
+        }
+
+        let duration_us = (HEADER_BYTES + bytes as u64) * 1_000_000 / bytes_per_s;
+        *busy_until = now.max(*busy_until) + Duration::from_micros(duration_us);
+        Some(*busy_until)
     }
 
     fn record(&mut self, at_us: u64, from: SocketAddr, to: SocketAddr, bytes: usize) {

@@ -20,6 +20,7 @@ fn trace(seed: u64) -> (u64, u64) {
             loss_permille: 30,
             duplicate_permille: 20,
             mtu_bytes: 1_400,
+            bytes_per_s: None,
         };
         let mut world = World::with_gateways(seed, bad, 3);
         assert!(world.process(0).mesh.submit(super::world::probe()));

@@ -149,6 +149,7 @@ pub(super) fn paths(rng: &mut SeededRng) -> Paths {
             0
         },
         mtu_bytes: rng.one_of(&[1_200, 1_280, 1_400, 1_452, 1_500]),
+        bytes_per_s: None,
     }
 }
 

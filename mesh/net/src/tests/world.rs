@@ -343,7 +343,7 @@ fn probed(worker: WorkerId) -> Local {
         worker,
         started_at: Incarnation::unknown(),
         boot_id: boot_id(),
-        capacity_tokens: Some(1 << 26),
+        capacity_tokens: Some(1 << 28),
     }
 }
 
