@@ -39,6 +39,7 @@ const COLD_OVERLOAD_S: f64 = 120.0;
 pub(super) struct History {
     traffic: Vec<Traffic>,
     groups: Vec<WorkerGroup>,
+    block_tokens: u32,
     first_request_s: usize,
     /// Indexed by virtual time in seconds.
     samples: Vec<GaugeSample>,
@@ -56,6 +57,7 @@ impl History {
         Self {
             traffic: plan.traffic(),
             groups: plan.groups(),
+            block_tokens: plan.block_tokens(),
             first_request_s: first_request_ms as usize / 1_000,
             samples: Vec::new(),
         }
@@ -189,7 +191,6 @@ impl History {
 
     /// Returns whether the caches that serve a workload are full, or would gain almost no hits from filling further.
     fn are_caches_warm(&self, traffic: &Traffic, recent: &[&Served]) -> bool {
-        let block_tokens = Traffic::block_tokens(&self.traffic);
         let mut computed_tokens = 0.0;
         let mut gpu_capacity = 0.0;
         let mut largest_tier_capacity = 0.0;
@@ -205,7 +206,8 @@ impl History {
             if group.role != WorkerRole::Decode {
                 let workers = gauges.running as f64;
                 gpu_capacity += workers * group.cache_tokens as f64;
-                largest_tier_capacity += workers * group.largest_tier_tokens(block_tokens) as f64;
+                largest_tier_capacity +=
+                    workers * group.largest_tier_tokens(self.block_tokens) as f64;
             }
         }
         if computed_tokens >= FILL_FACTOR * f64::max(largest_tier_capacity, store_tokens as f64) {

@@ -7,10 +7,12 @@
 use std::ops::RangeInclusive;
 
 use covey_crdt::id::{ModelName, ZoneName};
+use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_engine::Group;
 use covey_mesh::limits::GATEWAYS_MAX;
 use serde_json::Value;
 
+use super::serving::BLOCK_TOKENS_MIN;
 use super::{CachePlan, Defect, EnginePlan, Fault, MILLION, PathOverride, Plan, Serving};
 
 use crate::check::invariants::PENDING_NUMBERS;
@@ -118,6 +120,11 @@ impl Plan {
     fn check_serving(&self, serving: &Serving) -> Result<(), InvalidPlan> {
         check_range("serving.from_ms", serving.from_ms, 0..=self.faults_ms)?;
         check_range("serving.worker_delay_ms", serving.worker_delay_ms, 0..=500)?;
+
+        if let Some(tokens) = serving.block_tokens {
+            let valid = BLOCK_TOKENS_MIN.into()..=BLOCK_UNITS_MAX.into();
+            check_range("serving.block_tokens", tokens.into(), valid)?;
+        }
 
         for traffic in serving.workload.traffic() {
             if let Arrivals::Rate { per_s } = traffic.arrivals {

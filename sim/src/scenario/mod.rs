@@ -355,6 +355,15 @@ impl Plan {
             .unwrap_or_default()
     }
 
+    /// Returns the engines' block size in tokens.
+    #[must_use]
+    pub fn block_tokens(&self) -> u32 {
+        self.serving
+            .as_ref()
+            .and_then(|serving| serving.block_tokens)
+            .unwrap_or_else(|| Traffic::common_block_tokens(&self.traffic()))
+    }
+
     /// Returns the defect that a gateway keeps after the faults, if any.
     #[must_use]
     pub fn defect(&self, node: usize) -> Option<Defect> {

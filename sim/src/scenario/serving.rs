@@ -10,6 +10,9 @@ use super::{AutoscalerPlan, CachePlan, Zone};
 use crate::compare::Method;
 use crate::workload::{ClientPlan, MODEL, Source};
 
+/// The smallest block size. A simulated block's first two tokens encode its ID.
+pub(super) const BLOCK_TOKENS_MIN: u32 = 2;
+
 /// Configures a run in which clients send requests through the gateways to simulated engines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -21,6 +24,9 @@ pub struct Serving {
     /// The engine for workers outside `groups`. Their cache size is the plan's `capacity_tokens`.
     #[serde(default)]
     pub engine: EnginePlan,
+    /// The block size of all engines in tokens, or `None` for the smallest block size among the workloads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_tokens: Option<u32>,
     /// Explicit worker groups, which are assigned worker numbers starting from 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<WorkerGroup>,

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{ClientRequest, Distribution};
 use crate::kernel::Random;
 
-/// Tokens per block. This matches a gateway's default block size for text.
+/// Tokens per generated block. This matches a gateway's default block size for text. Engines can use another size.
 pub const BLOCK_TOKENS: u32 = 64;
 /// The interval at which clients start when a closed loop ramps up.
 pub const RAMP: Duration = Duration::from_millis(100);

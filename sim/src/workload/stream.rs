@@ -287,7 +287,7 @@ impl SessionStream {
     /// cache hits between workloads, trace copies and trace passes.
     fn remap_ids(&self, turns: &mut [ClientRequest], replay_salt: u64) {
         let workload_salt = self.workload_salt();
-        let source_block_tokens = Traffic::block_tokens(std::slice::from_ref(&self.traffic));
+        let source_block_tokens = self.traffic.block_tokens();
         if workload_salt == 0 && replay_salt == 0 && source_block_tokens == self.block_tokens {
             return;
         }

@@ -267,14 +267,20 @@ impl Traffic {
         }
     }
 
-    /// Returns the block size for engines that serve all these workloads, which is the smallest among them.
+    /// Returns the size of the blocks in which the workload describes its prompts. Engines can use another size.
     #[must_use]
-    pub fn block_tokens(workloads: &[Self]) -> u32 {
-        let sizes = workloads.iter().map(|traffic| match &traffic.sessions {
+    pub fn block_tokens(&self) -> u32 {
+        match &self.sessions {
             Sessions::Generated(_) => BLOCK_TOKENS,
             Sessions::Recorded(trace) => trace.requests().block_tokens,
             Sessions::Short => short::BLOCK_TOKENS,
-        });
+        }
+    }
+
+    /// Returns the largest block size that loses no detail of these workloads, which is the smallest among them.
+    #[must_use]
+    pub fn common_block_tokens(workloads: &[Self]) -> u32 {
+        let sizes = workloads.iter().map(Self::block_tokens);
         sizes.min().unwrap_or(short::BLOCK_TOKENS)
     }
 

@@ -93,6 +93,28 @@ fn no_delay_is_shorter_than_the_network_allows_even_with_wrong_clocks() {
 }
 
 #[test]
+fn the_engines_block_size_determines_the_traffic_for_token_ids_and_kv_events_but_not_for_text() {
+    // Returns how many times as much a gateway sends as it would with 64-token blocks.
+    let growth = |keys: &str, block_size: &str| {
+        let [small, large] = [block_size, "engine.block_tokens = 64"].map(|block_size| {
+            let mut comparison = run(&[LOAD, WINDOW, keys, block_size]);
+            comparison.methods.remove(0).mean.gateway.unwrap()
+        });
+        small.sent_bytes_per_s / large.sent_bytes_per_s
+    };
+
+    let token_ids = growth("compare = ['covey']\nworkload.token_ids = true", "");
+    let kv_events = growth("compare = ['covey-events']", "");
+    let text = growth("compare = ['covey']", "engine.block_tokens = 16");
+
+    assert!(
+        token_ids > 1.3 && kv_events > 1.3,
+        "{token_ids} {kv_events}"
+    );
+    assert!((0.95..1.05).contains(&text), "{text}");
+}
+
+#[test]
 fn updates_that_arrive_through_repair_after_the_requests_have_ended_count_in_full() {
     let results = results(
         "fault = [{ partition = 'gw-0', at = '5s', for = '15s' }]\nadvanced.sizes.log_age_ms = 2_000",

@@ -11,6 +11,7 @@ const INTERACTIVE_SLO: &str =
     "slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }";
 const NO_DECODING: &str = r#"
 [engine]
+block_tokens = 64
 prefill_tokens_per_s = 10_000
 attention_tokens = 0
 decode_step = "0s"

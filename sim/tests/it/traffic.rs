@@ -16,6 +16,8 @@ fn texts_of_any_density_hit_like_token_ids() {
     let run = |keys: &str| {
         let [run] = results(&[
             FLEET,
+            // With this block size, a block of token IDs corresponds to a block of text at 4 bytes per token.
+            "engine.block_tokens = 64",
             "duration = '40s'\n[workload]\nsessions = '4/s'\nsession_ids = false",
             keys,
         ]);

@@ -16,6 +16,9 @@ const PRESETS: [&str; 4] = [
 ];
 /// The fraction of a cache that live conversations can fill without evicting each other. Ended ones occupy the rest.
 const USABLE_CACHE_SHARE: f64 = 0.75;
+/// The start of every `[engine]` table. Large blocks are faster to simulate, and the swarm compares neither mesh traffic
+/// nor memory.
+const ENGINE_TABLE: &str = "\n[engine]\nblock_tokens = 64\n";
 
 /// A fleet whose caches are sized for some traffic.
 pub(super) struct RandomFleet {
@@ -51,7 +54,7 @@ impl RandomFleet {
         let mut fleet = Self {
             gateways,
             workers,
-            toml: "\n[engine]\n".to_owned(),
+            toml: ENGINE_TABLE.to_owned(),
             features: Vec::new(),
             fitting_sessions: usable_tokens / traffic.session_tokens() as f64,
         };
@@ -73,7 +76,7 @@ impl RandomFleet {
         let cache_tokens = 2 * sessions as u64 * traffic.longest_context();
 
         let mut toml =
-            "\n[engine]\nattention_tokens = 0\ndecode_read_tokens_per_s = 0\n".to_owned();
+            format!("{ENGINE_TABLE}attention_tokens = 0\ndecode_read_tokens_per_s = 0\n");
         let _ = writeln!(
             toml,
             "prefill_tokens_per_s = {}",

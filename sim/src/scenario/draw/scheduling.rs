@@ -64,6 +64,7 @@ impl Plan {
             from_ms: TRAFFIC_FROM_MS,
             groups: plan.draw_described_workers(&engine),
             engine,
+            block_tokens: None,
             runs_to_end: false,
             method: Method::Covey,
             gateway_waiting_max: random.chance(0.3).then(|| random.between(3, 16) as usize),

@@ -57,6 +57,7 @@ impl Plan {
                 clients,
             },
             groups,
+            block_tokens: None,
             runs_to_end: false,
             from_ms: random.below(1_000),
             engine,

@@ -37,6 +37,7 @@ pub struct Description {
     groups: Vec<WorkerGroup>,
     /// One profile per group.
     engines: Vec<EngineProfile>,
+    block_tokens: u32,
     workloads: Vec<Traffic>,
     is_quick: bool,
 }
@@ -90,15 +91,16 @@ impl Description {
             progress: overrides.progress,
         };
         let workloads = parse_workloads(keys.workload.as_ref(), context).map_err(locate)?;
+        let block_tokens = groups::block_tokens(&keys, &workloads).map_err(locate)?;
         let (groups, engines) =
-            groups::build_groups(&keys, &sizes, Traffic::block_tokens(&workloads), folder)
-                .map_err(locate)?;
+            groups::build_groups(&keys, &sizes, block_tokens, folder).map_err(locate)?;
 
         Ok(Self {
             origin,
             keys,
             groups,
             engines,
+            block_tokens,
             workloads,
             is_quick: overrides.is_quick,
         })
@@ -209,6 +211,7 @@ impl Description {
             zones: &network::zones(keys, &self.groups)?,
             groups: &self.groups,
             group_sizes,
+            block_tokens: self.block_tokens,
             scales_faults: self.is_quick,
             numbered_workers: &[],
         };
@@ -332,6 +335,7 @@ impl Description {
             workload: Source::Traffic(workloads),
             from_ms: START_MS,
             engine: self.groups[0].engine.clone(),
+            block_tokens: Some(self.block_tokens),
             groups,
             runs_to_end,
             method: self.keys.compare[0],

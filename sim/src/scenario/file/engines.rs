@@ -91,6 +91,11 @@ pub(super) fn check_keys(table: &EngineTable) -> Result<(), KeyError> {
     with_preset_expanded(table).map(drop)
 }
 
+/// Returns the block size that a table states, if any.
+pub(super) fn stated_block_tokens(table: &EngineTable) -> Result<Option<u32>, KeyError> {
+    Ok(engine_keys(table.clone())?.block_tokens)
+}
+
 /// Returns whether a table has any of the keys that select a deployment.
 pub(super) fn names_deployment(table: &EngineTable) -> bool {
     DEPLOYMENT_KEYS.iter().any(|key| table.contains_key(*key))

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use covey_crdt::id::ModelName;
-use covey_crdt::limits::LANES_MAX;
+use covey_crdt::limits::{BLOCK_UNITS_MAX, LANES_MAX};
 use covey_engine::{Group, StepCosts};
 
 use super::engine_profile::EngineProfile;
@@ -14,15 +14,18 @@ use super::error::{KeyError, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
 use super::network::check_known_zone;
 use super::quantity::Time;
+use crate::compare::Method;
+use crate::scenario::serving::BLOCK_TOKENS_MIN;
 use crate::scenario::{CachePlan, EnginePlan, WorkerGroup, WorkerRole};
-use crate::workload::MODEL;
+use crate::workload::{MODEL, Traffic};
 
 /// The maximum fleet size.
 pub const WORKERS_MAX: usize = 4_096;
 const DEFAULT_WORKERS: usize = 12;
-/// The maximum total cache size. Simulated engines allocate all their blocks up front, which takes about 5 GB at this
-/// limit.
+/// The maximum total cache size.
 const FLEET_CACHE_TOKENS_MAX: u64 = 8_000_000_000;
+/// Simulated engines allocate all their blocks up front, which takes about 5 GB at this limit.
+const FLEET_CACHE_BLOCKS_MAX: u64 = 125_000_000;
 
 /// A group's model, zone and worker count.
 pub(super) struct GroupSize<'a> {
@@ -85,6 +88,39 @@ pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
         });
     }
     Ok(sizes)
+}
+
+/// Determines the engines' block size. All worker groups and all compared methods get the same one.
+pub(super) fn block_tokens(keys: &Keys, workloads: &[Traffic]) -> Result<u32, KeyError> {
+    for (index, group) in keys.group.iter().enumerate() {
+        if group.engine.contains_key("block_tokens") {
+            let key = format!("group[{index}].engine.block_tokens");
+            let problem = "all groups have the same block size; move this key to the top-level [engine] table";
+            return Err(KeyError::new(&key, problem));
+        }
+    }
+
+    let stated =
+        engines::stated_block_tokens(&keys.engine).map_err(|error| error.under("engine"))?;
+    if let Some(tokens) = stated {
+        return in_range(
+            "engine.block_tokens",
+            tokens,
+            BLOCK_TOKENS_MIN,
+            BLOCK_UNITS_MAX,
+        );
+    }
+
+    // Gateways split text into blocks of their own size. The engines' block size then affects neither mesh traffic nor
+    // gateway memory, and the workloads' larger blocks are faster to simulate.
+    let workload_block_tokens = Traffic::common_block_tokens(workloads);
+    let sends_token_ids = workloads
+        .iter()
+        .any(|workload| workload.client.bytes_per_token.is_none());
+    if sends_token_ids || keys.compare.contains(&Method::CoveyEvents) {
+        return Ok(workload_block_tokens.min(covey_engine::BLOCK_TOKENS));
+    }
+    Ok(workload_block_tokens)
 }
 
 /// Builds and validates the worker groups, and describes each group's engine. `sizes` is the result of [`group_sizes`],
@@ -266,6 +302,12 @@ fn uniform_fleet(
         omits_cached_tokens: keys.omit_cached_tokens,
     };
 
+    let cache_tokens = cache_tokens(keys, fleet_size, block_tokens)?;
+    Ok(WorkerGroup::new(fleet_size, cache_tokens, engine))
+}
+
+/// Validates an engine's cache size.
+fn cache_tokens(keys: &EngineKeys, fleet_size: usize, block_tokens: u32) -> Result<u64, KeyError> {
     let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / fleet_size as u64).min(1 << 32);
     if keys.model.is_some() && keys.cache_tokens > cache_tokens_max {
         let problem = format!(
@@ -276,7 +318,20 @@ fn uniform_fleet(
         return Err(KeyError::new("cache_tokens", problem));
     }
     let cache_tokens = in_range("cache_tokens", keys.cache_tokens, 1_024, cache_tokens_max)?;
-    Ok(WorkerGroup::new(fleet_size, cache_tokens, engine))
+
+    let block_tokens_min = (cache_tokens * fleet_size as u64).div_ceil(FLEET_CACHE_BLOCKS_MAX);
+    if u64::from(block_tokens) < block_tokens_min {
+        let problem = format!(
+            "{fleet_size} caches of {cache_tokens} tokens have too many {block_tokens}-token blocks to simulate; \
+             set `engine.block_tokens` to at least {block_tokens_min}, or use fewer workers"
+        );
+        return Err(KeyError::new("cache_tokens", problem));
+    }
+    if u64::from(block_tokens) > cache_tokens {
+        let problem = format!("the cache is smaller than one block of {block_tokens} tokens");
+        return Err(KeyError::new("cache_tokens", problem));
+    }
+    Ok(cache_tokens)
 }
 
 /// Validates an engine's overheads and batch-dependent costs.

@@ -373,8 +373,13 @@ pub(super) struct EngineKeys {
     pub(super) kv_cache_memory: Option<Value>,
     /// GPU KV cache size per worker. A token counts once for each attention group that holds it, so this can differ
     /// from the number in the engine's log.
-    /// The total across all workers is limited to 8 billion tokens. Default: `400_000`.
+    /// The total across all workers is limited to 8 billion tokens and 125 million blocks. Default: `400_000`.
     pub(super) cache_tokens: u64,
+    /// Tokens per KV cache block, the same for all worker groups. Token IDs and KV events are replicated in blocks of
+    /// this size, so [larger blocks](simulator.md#block-size) simulate faster but understate mesh traffic and memory.
+    /// Default: 16, as in vLLM, if a workload sends token IDs or `compare` lists `covey-events`. Otherwise 64, or a
+    /// trace's own block size.
+    pub(super) block_tokens: Option<u32>,
     /// Prefill rate at the start of a prompt. Default: `20_000`.
     pub(super) prefill_tokens_per_s: u32,
     /// The context length at which prefilling a token takes twice as long. Use 0 for a constant rate. Default:
@@ -444,6 +449,7 @@ impl Default for EngineKeys {
             gpu_memory_utilization: None,
             kv_cache_memory: None,
             cache_tokens: 400_000,
+            block_tokens: None,
             prefill_tokens_per_s: plan.prefill_tokens_per_s,
             attention_tokens: plan.attention_tokens,
             chunk_tokens: plan.chunk_tokens,

@@ -318,10 +318,9 @@ fn cache_fill_ms(workloads: &[Traffic], fleet: FleetSize<'_>) -> Option<u64> {
         return None;
     };
 
-    let block_tokens = Traffic::block_tokens(workloads);
     let mut cache_tokens = 0;
     for (group, workers) in fleet.groups.iter().zip(fleet.group_sizes) {
-        cache_tokens += group.largest_tier_tokens(block_tokens) * *workers as u64;
+        cache_tokens += group.largest_tier_tokens(fleet.block_tokens) * *workers as u64;
     }
 
     let recorded_ms = workload
@@ -344,7 +343,7 @@ fn requests_per_s(workload: &Traffic) -> f64 {
         arrivals: Arrivals::Rate { per_s: 100.0 },
         ..workload.clone()
     };
-    let block_tokens = Traffic::block_tokens(std::slice::from_ref(workload));
+    let block_tokens = workload.block_tokens();
     let sessions = SessionStream::new(sampled, 0, 0, block_tokens).advance(1_000_000, 1.0);
 
     let turns = sessions.iter().flat_map(|session| &session.turns);

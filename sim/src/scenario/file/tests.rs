@@ -249,6 +249,46 @@ fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
 }
 
 #[test]
+fn token_ids_and_kv_events_have_the_block_size_of_vllm_unless_the_file_sets_one() {
+    for (text, block_tokens) in [
+        ("", 64),
+        ("workload.token_ids = true", 16),
+        ("workload = [{}, { token_ids = true }]", 16),
+        ("compare = ['hash', 'covey-events']", 16),
+        ("engine.block_tokens = 256", 256),
+        ("engine.block_tokens = 64\nworkload.token_ids = true", 64),
+    ] {
+        let plan = parse(text).expect("a valid test").plan;
+        assert_eq!(plan.block_tokens(), block_tokens, "{text}");
+    }
+}
+
+#[test]
+fn a_block_size_that_cannot_be_simulated_is_rejected() {
+    let large_fleet = "workers = 1_000\nengine.cache_tokens = 4_000_000";
+    assert!(parse(large_fleet).is_ok());
+
+    for (text, advice) in [
+        ("engine.block_tokens = 1", "expected 2 to 65536"),
+        (
+            "engine = { block_tokens = 4_096, cache_tokens = 2_000 }",
+            "smaller than one block",
+        ),
+        (
+            "group = [{ engine.block_tokens = 32 }]",
+            "the top-level [engine] table",
+        ),
+        (
+            &format!("{large_fleet}\nworkload.token_ids = true"),
+            "`engine.block_tokens` to at least 32",
+        ),
+    ] {
+        let error = parse(text).expect_err(text).to_string();
+        assert!(error.contains(advice), "{error}");
+    }
+}
+
+#[test]
 fn each_key_of_a_workload_replaces_one_distribution_of_its_kind() {
     let text = "[workload]\nkind = 'chat'\nturns = { mean = 2.5, max = 9 }\npause = '1s..2m'\nprompt_tokens = { median = 300, p99 = 4_000 }";
     let Sessions::Generated(shape) = parse(text)

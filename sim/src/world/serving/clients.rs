@@ -78,9 +78,8 @@ pub(super) struct Sent {
 }
 
 impl Clients {
-    /// Creates the clients, with one session stream per workload.
-    pub(super) fn new(traffic: Vec<Traffic>, seed: u64) -> Self {
-        let block_tokens = Traffic::block_tokens(&traffic);
+    /// Creates the clients, with one session stream per workload. `block_tokens` is the engines' block size.
+    pub(super) fn new(traffic: Vec<Traffic>, seed: u64, block_tokens: u32) -> Self {
         let tenants: BTreeSet<u64> = traffic.iter().flat_map(Traffic::tenant_ids).collect();
         let stream =
             |(workload, traffic)| SessionStream::new(traffic, workload, seed, block_tokens);

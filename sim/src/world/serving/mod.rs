@@ -115,10 +115,10 @@ impl Service {
         let has_short_prompts = traffic
             .iter()
             .all(|workload| matches!(workload.sessions, Sessions::Short));
-        let clients = Clients::new(traffic, plan.seed);
+        let block_tokens = plan.block_tokens();
+        let clients = Clients::new(traffic, plan.seed, block_tokens);
         let groups = plan.groups();
         let zones = Zones::new(plan);
-        let block_tokens = clients.block_tokens;
 
         let mut config = Config::new(Vec::new());
         config.policy = serving.method.policy().unwrap_or_default();

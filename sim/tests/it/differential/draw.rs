@@ -40,6 +40,7 @@ pub(super) fn plan(seed: u64) -> Plan {
         from_ms: START_MS,
         engine,
         groups: Vec::new(),
+        block_tokens: None,
         runs_to_end: false,
         method: Method::Covey,
         gateway_waiting_max: None,

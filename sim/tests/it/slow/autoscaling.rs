@@ -6,7 +6,7 @@ use crate::routing::scenario;
 
 /// Each worker's cache holds the conversations of about ten of these agents.
 const AGENTS: &str = r#"
-engine = { cache_tokens = 40_000, prefill_tokens_per_s = 2_500, decode_step = "50ms" }
+engine = { block_tokens = 64, cache_tokens = 40_000, prefill_tokens_per_s = 2_500, decode_step = "50ms" }
 
 [workload]
 prefixes = 1
