@@ -130,7 +130,7 @@ pub const BUCKET_SEGMENTS: usize = 16;
 pub const BUCKETS_MAX: usize = 128;
 /// Maximum number of workers that a repair request describes, at 12 bytes each.
 pub const WINDOW_WORKERS: usize = 1_024;
-/// How many repair sessions a donor serves concurrently.
+/// How many repair sessions a donor serves concurrently. Only a joining gateway is admitted next to another session.
 pub const PERMITS_MAX: usize = 2;
 /// A receiver loses its permit if it sends no request for this long, or for eight round trips if that is longer.
 pub(crate) const PERMIT_IDLE_MS: u64 = 1_500;

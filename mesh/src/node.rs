@@ -1078,6 +1078,9 @@ impl Node {
         }
         self.record_peer_clock(from, exchange);
         self.record_peer_state(from, exchange, phase, digest);
+        if self.members.is_delivering_bulk(&self.ctx, from) {
+            self.repair.donor.extend_permit(self.ctx.now, from);
+        }
 
         self.logs.raise_watermark(&mut self.ctx, watermark);
         if !self.compare_vectors(from, &positions, &exchange.feeds) {

@@ -340,6 +340,8 @@ pub(crate) struct RepairContent {
 pub(crate) struct RepairRequest {
     pub session: u64,
     pub request: ByteBuf,
+    /// Whether the replies must come with the block hashes that they refer to.
+    pub wants_content: bool,
     /// Asks the donor to resend all chain content, because the receiver lacks some that was sent earlier.
     pub resend_content: bool,
 }

@@ -24,7 +24,8 @@ use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLICA_IDS_MAX, REPLIES_PER_REQUEST};
 use crate::log::Logs;
-use crate::members::{Members, SentVersionVector};
+use crate::members::{Members, Peer, SentVersionVector};
+use crate::phase::Phase;
 use crate::version_vector::encode_positions;
 use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
 
@@ -85,6 +86,13 @@ impl Donor {
             self.permits.insert(receiver, permit);
         }
         true
+    }
+
+    /// Extends the permit of a receiver that cannot send its next request, because the replies are still on their way.
+    pub(crate) fn extend_permit(&mut self, now: MonoTime, receiver: ReplicaId) {
+        if let Some(permit) = self.permits.get_mut(&receiver) {
+            permit.expires_at = permit.expires_at.max(now.plus_ms(PERMIT_IDLE_MS));
+        }
     }
 
     fn release_permit(&mut self, receiver: ReplicaId, session: u64) {
@@ -152,7 +160,7 @@ impl Repair {
         if message.resend_content {
             logs.content.forget_sent(from);
         }
-        self.send_replies(ctx, logs, from, message.session, request);
+        self.send_replies(ctx, logs, from, message, request);
     }
 
     /// Checks a request against the concurrency limit and the rate limit. Returns the deferral to send if the request
@@ -178,9 +186,13 @@ impl Repair {
         let ttl_ms = members
             .get(receiver)
             .map_or(PERMIT_IDLE_MS, |peer| peer.stall_timeout_ms(PERMIT_IDLE_MS));
-        if withholds_state
-            || !donor.try_admit(ctx.now, receiver, session, ctx.sizes.permits, ttl_ms)
-        {
+
+        // Sessions that share a thin link all finish late, so receivers should spread over the donors. The other permits
+        // are for joining gateways, which cannot serve requests until they have a replica.
+        let is_joining = members.get(receiver).and_then(Peer::phase) == Some(Phase::Joining);
+        let permits_max = if is_joining { ctx.sizes.permits } else { 1 };
+
+        if withholds_state || !donor.try_admit(ctx.now, receiver, session, permits_max, ttl_ms) {
             return Err(RepairDeferred {
                 session,
                 retry_after_ms: PERMIT_RETRY_MS,
@@ -206,7 +218,7 @@ impl Repair {
         ctx: &mut Context,
         logs: &mut Logs,
         to: ReplicaId,
-        session: u64,
+        message: &RepairRequest,
         mut request: DiffRequest,
     ) {
         let sizes = ReplySizes {
@@ -219,7 +231,13 @@ impl Repair {
             // `logs.content` tracks which block hashes this session has sent. Flushing the replica's changes brings
             // it up to date.
             logs.emit_changes(ctx);
-            let known_depth = |run| logs.content.sent_depth(to, run);
+            let known_depth = |run| {
+                if message.wants_content {
+                    logs.content.sent_depth(to, run)
+                } else {
+                    u32::MAX
+                }
+            };
             let diff = logs.replica.reply(&request, sizes, &known_depth);
 
             // Send the missing block hashes first, so that they arrive before the reply that refers to them.
@@ -228,7 +246,7 @@ impl Repair {
             self.donor.budget.spend(content_bytes + encoded.len());
 
             let reply = RepairReply {
-                session,
+                session: message.session,
                 reply: encoded,
                 vector: ByteBuf::from(encode_positions(self.donor.take_vector_changes(logs, to))),
                 targets: ByteBuf::from(encode_positions(self.unmet_targets())),

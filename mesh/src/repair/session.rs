@@ -47,6 +47,8 @@ pub(super) struct Session {
     waiting_since: MonoTime,
     /// When to retry a request that the donor deferred.
     retry_at: Option<MonoTime>,
+    /// Whether the donor has to send the block hashes that its replies refer to.
+    wants_content: bool,
     /// Whether replies to a superseded request are still in transit.
     expects_stale_replies: bool,
 }
@@ -76,6 +78,8 @@ impl Session {
             overdue_ms: 0,
             waiting_since: ctx.now,
             retry_at: None,
+            // A routine session mostly finds the placements that are in transit, whose hashes arrive with their ops.
+            wants_content: reason != RepairReason::Periodic,
             expects_stale_replies: false,
         }
     }
@@ -109,6 +113,7 @@ impl Session {
         failed_reply: &RepairReply,
     ) {
         self.expects_stale_replies = failed_reply.has_more;
+        self.wants_content = true;
 
         let mut request = self.start_request(ctx.now, logs);
         request.resend_content = true;
@@ -127,6 +132,7 @@ impl Session {
         RepairRequest {
             session: self.id,
             request,
+            wants_content: self.wants_content,
             resend_content: false,
         }
     }

@@ -106,6 +106,7 @@ fn messages() -> Vec<(&'static str, Message)> {
     let request = RepairRequest {
         session: 1,
         request: buf(&[2, 3]),
+        wants_content: true,
         resend_content: true,
     };
     let reply = RepairReply {

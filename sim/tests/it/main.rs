@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod admission;
+mod catching_up;
 mod converge;
 mod differential;
 mod engines;

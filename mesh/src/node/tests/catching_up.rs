@@ -178,3 +178,24 @@ fn a_session_between_identical_replicas_takes_one_request() {
     let sessions = count_sent(&net, 1, |message| matches!(message, Message::RepairEnd(_)));
     assert!(sessions > 0 && requests == sessions, "{requests} requests");
 }
+
+#[test]
+fn a_routine_session_does_not_repeat_the_hashes_of_placements_in_transit() {
+    let sizes = Sizes {
+        periodic_repair_ms: 1_000,
+        ..Sizes::default()
+    };
+    let mut net = Net::mesh_of(&["a", "b"], sizes);
+    net.probe(0, "t");
+    for class in Class::ALL {
+        net.slow_ms.insert((0, 1, class), 20);
+    }
+
+    for turn in 1..=500 {
+        net.place(0, 0..turn * 10);
+        net.run(10);
+    }
+    net.run(100);
+
+    assert_eq!(hashes_sent_to(&net, 1), 5_000);
+}

@@ -1,6 +1,7 @@
 //! The long tests, which only `make check` runs.
 
 mod autoscaling;
+mod catching_up;
 mod differential;
 #[cfg(feature = "model-check")]
 mod model;
