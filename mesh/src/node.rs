@@ -878,7 +878,8 @@ impl Node {
             }
             Message::TransferRequest(_) if repair.withholds_state() => {}
 
-            Message::Ops(frame) | Message::PulledOps(frame) => self.on_ops(from, *frame),
+            Message::Ops(frame) => self.on_ops(from, Class::Push, *frame),
+            Message::PulledOps(frame) => self.on_ops(from, Class::Repair, *frame),
             Message::Pull(pull) => {
                 if !logs.on_pull(ctx, from, &pull) {
                     ctx.reject_frame(from);
@@ -921,7 +922,7 @@ impl Node {
     }
 
     /// Handles a frame of pushed or pulled ops, along with any soft state that it carries.
-    fn on_ops(&mut self, from: ReplicaId, frame: Ops) {
+    fn on_ops(&mut self, from: ReplicaId, class: Class, frame: Ops) {
         let Self { ctx, loads, .. } = self;
         if !frame.loads.is_empty() {
             self.pace.record_activity(ctx.now);
@@ -934,7 +935,7 @@ impl Node {
             return ctx.reject_frame(from);
         }
 
-        match self.logs.on_ops(ctx, from, frame) {
+        match self.logs.on_ops(ctx, from, class, frame) {
             Ok(()) => self.logs.resolve_missing_content(ctx, &self.members),
             Err(error) => ctx.reject_frame_at(from, error.offset),
         }

@@ -38,6 +38,7 @@ use self::content::{Content, decode_chunk};
 use self::entries::{LogSet, Retained};
 use self::pull::Pulls;
 use self::push::PushQueue;
+use crate::class::Class;
 use crate::context::Context;
 use crate::limits::{FEED_LOG_BYTES_MAX, SEQ_MAX};
 use crate::observe::mesh_event::MeshEvent;
@@ -230,6 +231,7 @@ impl Logs {
         &mut self,
         ctx: &mut Context,
         from: ReplicaId,
+        class: Class,
         frame: Ops,
     ) -> Result<(), DecodeError> {
         let writer = ReplicaId::from(frame.replica_id);
@@ -243,6 +245,10 @@ impl Logs {
         if writer == ctx.replica_id && last_seq > self.vector.seq(writer) {
             ctx.request_replica_id(NewReplicaId::Restored, 0);
             return Ok(());
+        }
+
+        if class == Class::Push && op_count > 0 {
+            self.pulls.record_push(from, last_seq);
         }
 
         // Feed ops go first, because a placement may build on their block hashes.

@@ -35,6 +35,8 @@ pub(super) struct Pulls {
     outstanding: BTreeMap<ReplicaId, PeerPull>,
     /// The size of the next reply from each peer whose previous reply was incomplete.
     window_bytes: BTreeMap<ReplicaId, usize>,
+    /// The last op that each peer has pushed from its own log.
+    last_pushed: BTreeMap<ReplicaId, u64>,
 }
 
 /// The logs that one pull requests.
@@ -50,6 +52,11 @@ impl Pulls {
     pub(super) fn forget_peer(&mut self, peer: ReplicaId) {
         self.outstanding.remove(&peer);
         self.window_bytes.remove(&peer);
+        self.last_pushed.remove(&peer);
+    }
+
+    pub(super) fn record_push(&mut self, writer: ReplicaId, last_seq: u64) {
+        self.last_pushed.insert(writer, last_seq);
     }
 
     fn window_bytes(&self, peer: ReplicaId) -> usize {
@@ -146,6 +153,10 @@ impl Logs {
                 continue;
             }
 
+            if self.expects_push(ctx, writer, last_received) {
+                continue;
+            }
+
             let claims = self.gateways.claims(&writer);
             let mut peers_ahead: Vec<_> = claims
                 .filter(|(_, position)| **position > last_received)
@@ -164,6 +175,18 @@ impl Logs {
                 self.gateways.set_pulled_at(&writer, Some(ctx.now));
             }
         }
+    }
+
+    /// Returns whether the op after `last_received` is probably in transit from its writer. Pulling it would only send it
+    /// twice over a link that is already busy.
+    fn expects_push(&self, ctx: &Context, writer: ReplicaId, last_received: u64) -> bool {
+        if self.pulls.last_pushed.get(&writer) != Some(&last_received) {
+            return false;
+        }
+
+        // A busy log is always slightly behind some peer, and the last op of a quiet log is always old.
+        let has_waited_long = self.gateways.behind_ms(ctx.now, &writer) >= Some(CATCH_UP_LAG_MS);
+        !(has_waited_long && ctx.is_old(self.next_timestamp_min(writer)))
     }
 
     /// Returns the sequence number up to which this node has a gateway's log without a gap, including held ops.

@@ -199,3 +199,19 @@ fn a_routine_session_does_not_repeat_the_hashes_of_placements_in_transit() {
 
     assert_eq!(hashes_sent_to(&net, 1), 5_000);
 }
+
+#[test]
+fn ops_that_are_still_being_pushed_are_not_pulled() {
+    let mut net = Net::mesh(&["a", "b", "far"]);
+    net.probe(0, "t");
+    net.run(50);
+    net.slow_ms.insert((0, 2, Class::Push), 700);
+
+    for turn in 1..=100 {
+        net.place(0, 0..turn * 10);
+        net.run(50);
+    }
+    net.run(1_000);
+
+    assert_eq!((net.blocks(2), hashes_sent_to(&net, 2)), (1_000, 1_000));
+}
