@@ -829,7 +829,6 @@ tests:
     input_series:
       - {series: 'covey_mesh_lag_seconds{job="covey", instance="a", peer="b"}', values: '2x40'}
       - {series: 'covey_mesh_lag_seconds{job="covey", instance="a", peer="c"}', values: '4x40'}
-      - {series: 'covey_mesh_replicated_timestamp_seconds{job="covey", instance="a", peer="b"}', values: '0+15x8 120x32'}
       - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.004"}', values: '0+50x40'}
       - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="0.006"}', values: '0+100x40'}
       - {series: 'covey_mesh_propagation_seconds_bucket{job="covey", instance="a", le="+Inf"}', values: '0+100x40'}
@@ -839,9 +838,6 @@ tests:
       - expr: covey:lag_seconds:max
         eval_time: 5m
         exp_samples: [{labels: 'covey:lag_seconds:max{job="covey", instance="a"}', value: 4}]
-      - expr: covey:replication_age_seconds:max
-        eval_time: 5m
-        exp_samples: [{labels: 'covey:replication_age_seconds:max{job="covey", instance="a"}', value: 180}]
       - expr: covey:propagation_seconds:p50
         eval_time: 5m
         exp_samples: [{labels: 'covey:propagation_seconds:p50{job="covey"}', value: 0.004}]

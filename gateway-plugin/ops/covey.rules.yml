@@ -17,9 +17,6 @@ groups:
         expr: max by (job, instance) (covey_mesh_lag_seconds)
       - record: covey:lag_seconds:p99
         expr: quantile by (job) (0.99, covey_mesh_lag_seconds)
-      # Replication lag computed from timestamps, which keeps growing even if a gateway's mesh thread stalls.
-      - record: covey:replication_age_seconds:max
-        expr: max by (job, instance) (time() - covey_mesh_replicated_timestamp_seconds)
       - record: covey:propagation_seconds:p50
         expr: histogram_quantile(0.5, sum by (job, le) (rate(covey_mesh_propagation_seconds_bucket[5m])))
       - record: covey:propagation_seconds:p99

@@ -263,6 +263,8 @@ mod tests {
             "covey_mesh_peer_clock",
             "covey_mesh_peer_quic",
             "covey_mesh_peer_lag",
+            // A gateway does not know how old the ops are that it is missing.
+            "covey_mesh_replicated_timestamp_seconds",
         ] {
             assert!(!has(&now, absent), "{absent} is in {now}");
         }
@@ -283,7 +285,7 @@ mod tests {
         let at = |text: &str| {
             let line = text
                 .lines()
-                .find(|line| line.starts_with("covey_mesh_replicated_timestamp_seconds{"));
+                .find(|line| line.starts_with("covey_mesh_last_seen_timestamp_seconds{"));
             line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok())
                 .expect("the series exists")
         };

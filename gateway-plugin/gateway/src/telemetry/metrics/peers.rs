@@ -1,9 +1,11 @@
 //! Per-peer metrics: replication lag, last contact, clock offset and connection statistics. Peers that left have no
 //! series.
 //!
-//! An *op* is one update to the replicated coverage. Lag is exported both as a duration and as the timestamp up to
-//! which all ops were applied. If the mesh thread stalls, the duration is unknown and omitted (I12), while the
-//! timestamp stops advancing and can still trigger alerts.
+//! An *op* is one update to the replicated coverage. If the mesh thread stalls, the lag is unknown and omitted (I12),
+//! while the timestamp of the last contact stops advancing and can still trigger alerts.
+//!
+//! The lag is counted from when this gateway learned that it is missing ops. After a partition, those ops are much
+//! older, so the lag cannot be turned into a time up to which the replica is complete.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -61,7 +63,7 @@ pub(super) fn write(
         status_time: now.saturating_sub(status_age).as_secs_f64(),
     };
 
-    peers.write_timestamps(page)?;
+    peers.write_last_seen(page)?;
     if peers.is_recent {
         peers.write_replication(page)?;
         peers.write_connections(page)?;
@@ -89,19 +91,13 @@ impl Peers<'_> {
         page.gauges(name, help, "peer", values)
     }
 
-    /// Writes absolute timestamps, which remain correct even if the status is stale.
-    fn write_timestamps(&self, page: &mut Page<'_>) -> Result<(), Error> {
+    /// Writes the last contact as an absolute timestamp, which remains correct even if the status is stale.
+    fn write_last_seen(&self, page: &mut Page<'_>) -> Result<(), Error> {
         self.gauge(
             page,
             "covey_mesh_last_seen_timestamp_seconds",
             "Time of the last exchange with a peer",
             |peer| Some(self.status_time - ms_to_seconds(peer.last_seen_ms?)),
-        )?;
-        self.gauge(
-            page,
-            "covey_mesh_replicated_timestamp_seconds",
-            "Time up to which this gateway has applied all of the peer's ops",
-            |peer| Some(self.status_time - ms_to_seconds(peer.lag_ms?)),
         )
     }
 
