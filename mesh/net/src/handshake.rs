@@ -68,7 +68,7 @@ pub(crate) async fn establish(
 
     let hello_exchange = exchange_hellos(context, &connection, peer, version, dial);
     let Ok(established) = timeout(HANDSHAKE_TIMEOUT, hello_exchange).await else {
-        connection.close(CloseCode::Protocol.code(), b"no hello");
+        connection.close(CloseCode::TimedOut.code(), b"no hello");
         return Err(connect_error(LinkFailure::TimedOut));
     };
     let established = established.map_err(connect_error)?;

@@ -44,7 +44,7 @@ pub enum LinkFailure {
     OwnAddress,
     /// Another connection with the same peer was kept.
     Duplicate,
-    /// The peer closed the connection because it is shutting down, is restarting or refused this gateway.
+    /// The peer closed the connection because it is shutting down, is restarting, gave up or refused this gateway.
     Closed,
     /// The peer violated the protocol.
     Protocol,

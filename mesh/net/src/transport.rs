@@ -75,6 +75,8 @@ pub(crate) enum CloseCode {
     Revoked = 10,
     /// The dialler was looking for another gateway, which used to have this address.
     AddressReused = 11,
+    /// The peer's hello did not arrive in time.
+    TimedOut = 12,
 }
 
 impl CloseCode {
@@ -198,6 +200,7 @@ fn application_failure(code: VarInt) -> LinkFailure {
         (CloseCode::ReplicaIdTaken, LinkFailure::ReplicaIdTaken),
         (CloseCode::AddressReused, LinkFailure::AddressReused),
         (CloseCode::Revoked, LinkFailure::Secret),
+        (CloseCode::TimedOut, LinkFailure::TimedOut),
     ];
 
     failures
@@ -217,6 +220,13 @@ fn tls_failure(code: u64) -> LinkFailure {
         0x178 => LinkFailure::Mismatch,
         // NO_ERROR, INTERNAL_ERROR or CONNECTION_REFUSED.
         0x00..=0x02 => LinkFailure::Closed,
+        // INVALID_TOKEN: an address validation has expired, or was issued before the peer restarted.
+        0x0b => LinkFailure::Closed,
+        // APPLICATION_ERROR replaces every close code until the handshake is complete (RFC 9000, section 10.2.3). For
+        // example, a dialler that gives up sends it.
+        0x0c => LinkFailure::Closed,
+        // NO_VIABLE_PATH.
+        0x10 => LinkFailure::TimedOut,
         _ => LinkFailure::Protocol,
     }
 }

@@ -38,6 +38,47 @@ fn replica_id(world: &World, index: usize) -> ReplicaId {
     world.process(index).mesh.replica_id()
 }
 
+/// Cuts one or both directions at every stage of the handshake, for about as long as its timeouts.
+#[test]
+fn an_interrupted_handshake_is_not_blamed_on_the_peer() {
+    let paths = Paths {
+        delay_us: 40_000,
+        ..Paths::healthy()
+    };
+
+    for directions in [&[(0, 1)][..], &[(1, 0)], &[(0, 1), (1, 0)]] {
+        for start_ms in (40..=320).step_by(40) {
+            for cut_ms in [2_900, 3_100, 4_000] {
+                run(async {
+                    let mut world = World::new(start_ms + cut_ms, paths);
+                    world.start(gateway(0, &[]));
+                    world.start(gateway(1, &[0]));
+                    world.pass(ms(start_ms)).await;
+
+                    for (from, to) in directions {
+                        world.simulation.network.cut(address(*from), address(*to));
+                    }
+                    world.pass(ms(cut_ms)).await;
+                    world.simulation.network.restore_all();
+                    world.until("a link", 2 * SOON, World::agrees).await;
+
+                    for process in world.running() {
+                        let metrics = process.mesh.metrics();
+                        let failures = [metrics.dials_failed, metrics.handshakes_refused].concat();
+                        let is_blamed = failures
+                            .iter()
+                            .any(|(reason, count)| *reason == LinkFailure::Protocol && *count > 0);
+                        assert!(
+                            !is_blamed,
+                            "{directions:?} cut after {start_ms} ms for {cut_ms} ms: {failures:?}"
+                        );
+                    }
+                });
+            }
+        }
+    }
+}
+
 fn failed(list: &[(LinkFailure, u64)], why: LinkFailure) -> u64 {
     list.iter()
         .filter(|(what, _)| *what == why)

@@ -237,7 +237,7 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
         let victim = victim();
         let (_endpoint, connection) = dial(&victim, SystemClock::start().wall()).await;
         let error = connection.expect("connects").closed().await;
-        assert_eq!(classify_error(&error), LinkFailure::Protocol, "{error}");
+        assert_eq!(classify_error(&error), LinkFailure::TimedOut, "{error}");
         assert!(victim.metrics().links.is_empty());
         reached(&victim, |metrics| {
             metrics
