@@ -389,6 +389,22 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNoSeed", severity="warning"}', value: 1}]}
+  - name: seed_unreachable
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="seed_unreachable", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="seed_unreachable", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveySeedUnreachable", severity="warning"}', value: 1}]}
+  - name: a stopped seed that is still a target fires one alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="covey", instance="a"}', values: '1x10'}
+      - {series: 'up{job="covey", instance="b"}', values: '1 0x9'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="seed_unreachable", severity="warning"}', values: '0 0 1x8'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyGatewaySilent", severity="warning"}', value: 1}]}
   - name: discovery_failed
     interval: 1m
     input_series:

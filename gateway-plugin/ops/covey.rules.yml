@@ -283,7 +283,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a gateway has stopped, is stalled, or is cut off"
           description: "Requests sent there may hang or fail. Requests to other gateways are not affected."
-          action: "Check the process, its CPU and its network; `up` shows whether it responds to Prometheus. To remove a gateway, stop it with SIGTERM and delete it from the targets."
+          action: "Check the process, its CPU and its network; `up` shows whether it responds to Prometheus. To remove a gateway, stop it with SIGTERM, and delete it from the seeds and the targets."
           runbook: "gateway-plugin/docs/runbook.md#gateway_silent"
           where: *where
           since: *since
@@ -335,6 +335,21 @@ groups:
           description: "No requests fail. A conversation that moves between gateways may miss the cache."
           action: "Check `--mesh-seeds`, whether the seed gateways are running, and whether their UDP ports can be reached."
           runbook: "gateway-plugin/docs/runbook.md#no_seed"
+          where: *where
+          since: *since
+      - alert: CoveySeedUnreachable
+        # If Prometheus scrapes the gateway at that address, it has already noticed that the gateway is down or alone.
+        expr: >-
+          covey:incidents:max{kind="seed_unreachable"}
+          unless on (job) covey:incidents:max{kind=~"partition|gateway_silent|pair_cut"}
+          unless on (job) ALERTS{alertname=~"CoveyGatewaySilent|CoveyMeshSplit"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: no gateway answers at an address that the seeds list"
+          description: "No requests fail. A gateway that runs there may be cut off without knowing it."
+          action: "If a gateway should run there, start it, and allow inbound UDP traffic to that address. Otherwise, remove the address from `--mesh-seeds` or from DNS."
+          runbook: "gateway-plugin/docs/runbook.md#seed_unreachable"
           where: *where
           since: *since
       - alert: CoveyDiscoveryFailed
@@ -599,7 +614,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $value }} gateways are running, but they form separate meshes"
           description: "The groups have never met, so each reports that it has converged."
-          action: "Find the gateways with a low covey_mesh_peers{state=\"linked\"}, and give them the same `--mesh-seeds` as the others."
+          action: "Find the gateways with a low covey_mesh_peers{state=\"linked\"}, and give them the same `--mesh-seeds` as the others. If they are seeds themselves, allow inbound UDP traffic to them."
           runbook: "gateway-plugin/docs/runbook.md#coveymeshsplit"
       - alert: CoveyNotReady
         # Gateways are not ready while their first workers start.

@@ -136,6 +136,13 @@ incident_kinds! {
         "Check `--mesh-seeds` and `--mesh-secret-file`, whether the seed gateways are running, and whether their UDP ports can be reached.",
     ));
 
+    /// The seeds list addresses at which nothing has answered for a minute. Names and count: the addresses.
+    SeedUnreachable = warning(TRANSIENT_MS).verdict(Verdict::Degraded).reported(|reports| Text::new(
+        format!("No gateway answers at {}, which the seeds list", reports.name_list()),
+        "No requests fail. A gateway that runs there may be cut off without knowing it, and new gateways cannot join through it.",
+        "If a gateway should run there, start it, and allow inbound UDP traffic to that address. Otherwise, remove the address from `--mesh-seeds` or from DNS.",
+    ));
+
     /// Service discovery is failing. Subject: the service. Detail: the error.
     DiscoveryFailed = warning(TRANSIENT_MS).reported(discovery_failed);
 

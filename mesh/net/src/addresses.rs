@@ -11,6 +11,8 @@ pub struct Addresses {
     pub peers: Vec<PeerAddress>,
     /// The addresses that a seed lists, and at which no gateway has ever answered.
     pub unanswered_seeds: Vec<SocketAddr>,
+    /// The addresses that a seed still lists, although nothing has answered there for longer than a restart takes.
+    pub overdue_seeds: Vec<SocketAddr>,
 }
 
 /// The address that a peer advertises.

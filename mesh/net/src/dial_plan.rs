@@ -51,6 +51,9 @@ const REDUNDANT_BACKOFF_MS: u64 = 30_000;
 const DOWN_MEMBER_TTL_MS: u64 = 900_000;
 /// How long to keep dialling a newly discovered member that is never confirmed as live.
 const DISCOVERED_MEMBER_TTL_MS: u64 = 60_000;
+/// How long an address that a seed lists may stay silent. A restart must fit into this time, and so must the removal
+/// of a stopped gateway from DNS, whose answers are often cached for 30 s.
+const SEED_GRACE_MS: u64 = 60_000;
 /// Enough targets for the largest mesh, plus the stale addresses from several rolling updates.
 const TARGETS_MAX: usize = 6 * GATEWAYS_MAX;
 /// The limit on concurrent dials. It is high enough that stale addresses do not delay dials to live members.
@@ -127,6 +130,8 @@ struct Target {
     lost_at: Option<MonoTime>,
     /// Why the last dial failed. A new link clears this.
     failure: Option<LinkFailure>,
+    /// When the address last answered or had a link, or when the seeds began to list it if that is later.
+    silent_since: MonoTime,
     /// When a connection attempt from this address last failed with a sign of misconfiguration.
     refused_incoming_at: Option<MonoTime>,
     is_dialling: bool,
@@ -136,6 +141,14 @@ impl Target {
     fn is_in_quick_redial(&self, now: MonoTime) -> bool {
         self.lost_at
             .is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_WINDOW_MS)
+    }
+
+    /// Returns whether the latest lookup of some seed returned this address. A name often stops resolving when its last
+    /// gateway is gone, so addresses that are kept after a failed lookup do not count.
+    fn is_listed(&self, seeds: &[Seed]) -> bool {
+        self.seeds
+            .iter()
+            .any(|index| seeds[*index].failing_since.is_none())
     }
 
     /// Returns whether the target at `address` has neither a link to its owner nor a dial in progress.
@@ -281,7 +294,16 @@ impl DialPlan {
             }
             return;
         }
-        seed.failing_since = None;
+
+        // An address may have been dead for long when it is given to a gateway that is still starting.
+        for address in &lookup.others {
+            if let Some(target) = self.targets.get_mut(address)
+                && !target.is_listed(&self.seeds)
+            {
+                target.silent_since = now;
+            }
+        }
+        self.seeds[index].failing_since = None;
 
         for (address, target) in &mut self.targets {
             if !lookup.others.contains(address) {
@@ -302,11 +324,8 @@ impl DialPlan {
             return false;
         };
 
-        // A name often stops resolving because its last gateway is gone, whose address is then free for reuse.
-        let is_current = |index: &usize| {
-            self.seeds[*index].failing_since.is_none() || target.replica_id.is_none()
-        };
-        target.seeds.iter().any(is_current)
+        // While lookups fail, the address of a gateway that used to answer may be free for reuse.
+        target.is_listed(&self.seeds) || (!target.seeds.is_empty() && target.replica_id.is_none())
     }
 
     /// Returns whether a refusal at `address` is a fault. An address that is only remembered may belong to anyone by now,
@@ -406,6 +425,7 @@ impl DialPlan {
                 backoff_ms: BACKOFF_MS_MIN,
                 lost_at: None,
                 failure: None,
+                silent_since: now,
                 refused_incoming_at: None,
                 owner: None,
                 is_dialling: false,
@@ -447,6 +467,9 @@ impl DialPlan {
         };
         target.is_dialling = false;
         target.failure = result.err();
+        if result != Err(LinkFailure::TimedOut) {
+            target.silent_since = now;
+        }
         target.replica_id = replica_id.or(target.replica_id);
         target.next_at = now.plus_ms(wait_ms);
         if !is_quick {
@@ -520,6 +543,10 @@ impl DialPlan {
             for member in self.members.values_mut() {
                 member.is_gone |= member.address == address && member.link.is_none();
             }
+        }
+
+        if let Some(target) = self.targets.get_mut(&address) {
+            target.silent_since = now;
         }
 
         let short_delay_ms = self.jittered(FIRST_REDIAL_MS);
@@ -641,8 +668,8 @@ impl DialPlan {
         name.map_or(Occupant::Unknown, Occupant::Answered)
     }
 
-    /// Returns the peers' advertised addresses, and the seed addresses that have never answered.
-    pub(crate) fn addresses(&self, advertised: Option<SocketAddr>) -> Addresses {
+    /// Returns the peers' advertised addresses, and the seed addresses that do not answer.
+    pub(crate) fn addresses(&self, advertised: Option<SocketAddr>, now: MonoTime) -> Addresses {
         let mut members: Vec<_> = self.members.iter().collect();
         members.sort_by_key(|(_, member)| member.link.is_some());
         let peers = members.into_iter().filter_map(|(replica_id, member)| {
@@ -660,7 +687,29 @@ impl DialPlan {
         Addresses {
             peers: peers.collect(),
             unanswered_seeds: unanswered.map(|(address, _)| *address).collect(),
+            overdue_seeds: self.overdue_seeds(advertised, now),
         }
+    }
+
+    /// Returns the listed addresses that have been silent for [`SEED_GRACE_MS`].
+    ///
+    /// A goodbye is no excuse. The gateway may have returned where it cannot be reached, and if it is the only seed, it
+    /// knows of no peer to dial or to miss.
+    fn overdue_seeds(&self, advertised: Option<SocketAddr>, now: MonoTime) -> Vec<SocketAddr> {
+        // A linked gateway that does not answer at its advertised address has an `AddressProblem` instead.
+        let linked = self.members.values().filter(|member| member.link.is_some());
+        let in_use: BTreeSet<_> = linked
+            .map(|member| member.address)
+            .chain(advertised)
+            .collect();
+
+        let overdue = self.targets.iter().filter(|(address, target)| {
+            target.failure == Some(LinkFailure::TimedOut)
+                && now.since_ms(target.silent_since) >= SEED_GRACE_MS
+                && target.is_listed(&self.seeds)
+                && !in_use.contains(address)
+        });
+        overdue.map(|(address, _)| *address).collect()
     }
 
     /// Returns why a linked member cannot be reached at its advertised address, if it cannot.

@@ -601,7 +601,7 @@ impl<'a> Driver<'a> {
 
         let local = &network.context.local;
         let advertised = local.address.advertised();
-        let addresses = network.context.plan().addresses(advertised);
+        let addresses = network.context.plan().addresses(advertised, now);
         self.setup.state.addresses.store(Arc::new(addresses));
         if let Some(seeds) = network
             .context

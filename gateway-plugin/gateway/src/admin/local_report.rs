@@ -167,7 +167,14 @@ fn connectivity_problems(gateway: &Gateway, status: &Status) -> Vec<Problem> {
         problems.push(problem(IncidentKind::NameShared, &status.name, &[], ""));
     }
 
+    // A gateway that has met no peer at all has already reported why.
     let addresses = gateway.mesh().addresses();
+    if !addresses.overdue_seeds.is_empty() && !status.has_met_no_peer {
+        let seeds = addresses.overdue_seeds.iter().map(ToString::to_string);
+        let seeds: Vec<_> = seeds.collect();
+        problems.push(problem(IncidentKind::SeedUnreachable, "", &seeds, ""));
+    }
+
     for cause in [AddressProblem::Duplicated, AddressProblem::Unreachable] {
         let affected = addresses
             .peers

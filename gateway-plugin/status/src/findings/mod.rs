@@ -88,8 +88,8 @@ impl Finding {
         use IncidentKind::{
             CacheMisses, CrashLoop, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging,
             MeshFull, NoSeed, NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused,
-            RequestsFailing, SelfCheckFailed, SettingsDiffer, TenantFailing, WorkerDisputed,
-            WorkerDown, WorkerFailing, WorkerStalled,
+            RequestsFailing, SeedUnreachable, SelfCheckFailed, SettingsDiffer, TenantFailing,
+            WorkerDisputed, WorkerDown, WorkerFailing, WorkerStalled,
         };
 
         let is_same_pool = self.affects(&other.subject);
@@ -111,13 +111,15 @@ impl Finding {
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
             // A gateway that is denied entry to the mesh looks isolated.
             (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
+            // The address of a gateway that is known to be unreachable does not answer either.
+            (Partition | GatewaySilent | PairCut, SeedUnreachable) => true,
             // One gateway may notice mispredicted cache hits before its self-check fails like those of its peers.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             (IncidentKind::CacheHitsLost, PredictionsWrong) => is_same_pool,
             // A prompt can be evicted while its request waits in the engine.
             (Overload | CacheMisses, PredictionsWrong) => is_same_pool,
             // These problems can last for days while the connected gateways replicate and receive KV events as usual.
-            (SettingsDiffer, _) | (Refused, EventsUnread) => false,
+            (SettingsDiffer | SeedUnreachable, _) | (Refused, EventsUnread) => false,
             (GatewaySilent, EventsUnread) => self.duration_ms < TAKEOVER_MS,
             // Any other mesh problem can keep replicas from converging, or cut off the gateways that receive KV events.
             (kind, Lagging | EventsUnread) => kind.verdict().is_some(),
@@ -174,6 +176,7 @@ mod tests {
         assert!(!of(IncidentKind::Refused).explains(&unread));
         let silent = |ms| of(IncidentKind::GatewaySilent).with_duration(ms);
         assert!(silent(5_000).explains(&unread) && !silent(60_000).explains(&unread));
+        assert!(!of(IncidentKind::SeedUnreachable).explains(&unread));
         assert!(!of(IncidentKind::SettingsDiffer).explains(&unread));
         assert!(!of(IncidentKind::SettingsDiffer).explains(&of(IncidentKind::Lagging)));
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use covey_mesh::limits::GONE_MS;
 use covey_mesh::node::NodeConfig;
 use covey_mesh::status::PeerStatus;
 use tokio::time::sleep;
@@ -64,6 +65,85 @@ fn missing(world: &World, index: usize) -> Vec<String> {
         .filter(is_missing)
         .map(|peer| peer.name.clone())
         .collect()
+}
+
+/// Returns whether any gateway reports a seed address that does not answer.
+fn has_overdue_seeds(world: &World) -> bool {
+    world
+        .running()
+        .any(|process| !process.mesh.addresses().overdue_seeds.is_empty())
+}
+
+/// Advances the time, and checks that no gateway reports a seed address meanwhile.
+async fn pass_without_overdue_seeds(world: &mut World, seconds: u64) {
+    for _ in 0..seconds {
+        world.pass(Duration::from_secs(1)).await;
+        assert!(!has_overdue_seeds(world), "{}", world.describe());
+    }
+}
+
+#[test]
+fn the_only_seed_is_missed_if_it_returns_behind_a_firewall() {
+    let by_address: fn(usize) -> ProcessConfig = |index| gateway(index, &[0]);
+    for config in [by_address, pod] {
+        run(async {
+            let mut world = World::new(1, Paths::healthy());
+            publish(&world, SEED, &[0]);
+            for index in 0..2 {
+                start_without_gossip(&mut world, config(index));
+            }
+            world.until("a mesh", SOON, World::agrees).await;
+
+            world.leave(0).await;
+            world.simulation.network.cut(address(1), address(0));
+            world.restart(0);
+            pass_without_overdue_seeds(&mut world, 55).await;
+
+            // The report must outlast the memory of the gateway that left.
+            for wait_ms in [10_000, GONE_MS] {
+                sleep(Duration::from_millis(wait_ms)).await;
+                let addresses = world.process(1).mesh.addresses();
+                assert_eq!(addresses.overdue_seeds, [address(0)]);
+            }
+
+            world.simulation.network.restore_all();
+            world.until("the return", SOON, World::agrees).await;
+            world.pass(Duration::from_secs(1)).await;
+            assert!(!has_overdue_seeds(&world));
+        });
+    }
+}
+
+#[test]
+fn a_slow_rolling_restart_leaves_no_seed_overdue() {
+    run(async {
+        let mut world = pods(3).await;
+        for index in [0, 1, 2, 0] {
+            world.leave(index).await;
+            pass_without_overdue_seeds(&mut world, 45).await;
+            world.restart(index);
+            pass_without_overdue_seeds(&mut world, 5).await;
+        }
+    });
+}
+
+#[test]
+fn scaling_down_through_dns_leaves_no_seed_overdue() {
+    // A name without any address fails to resolve.
+    for remaining in [&[0][..], &[]] {
+        run(async {
+            let mut world = pods(3).await;
+            world.leave(1).await;
+            world.crash(2);
+            pass_without_overdue_seeds(&mut world, 40).await;
+            publish(&world, SEED, remaining);
+            pass_without_overdue_seeds(&mut world, 60).await;
+
+            // New gateways get the same addresses, and are listed before they have started.
+            publish(&world, SEED, &[0, 1, 2]);
+            pass_without_overdue_seeds(&mut world, 40).await;
+        });
+    }
 }
 
 #[test]

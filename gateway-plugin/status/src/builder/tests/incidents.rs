@@ -449,6 +449,21 @@ fn an_empty_pool_names_the_failed_discovery_and_a_refusal_explains_a_lonely_gate
 }
 
 #[test]
+fn a_seed_that_does_not_answer_is_an_incident_unless_its_gateway_is_already_missed() {
+    let mut rig = Rig::running();
+    rig.cut(&[0, 1, 2, 3], &[4]);
+    rig.left = Some(4);
+    rig.report_problem(&[0, 1], "seed_unreachable", "", &["10.0.0.5:7080"]);
+    let snapshot = rig.run(10);
+    let location = "10.0.0.5:7080, seen from gw-0, gw-1";
+    assert_eq!(listed(snapshot), [("seed_unreachable", location)]);
+    assert_eq!(snapshot.verdict.state, Verdict::Degraded);
+
+    rig.left = None;
+    assert_eq!(listed(rig.run(10)), [("gateway_silent", "gw-4")]);
+}
+
+#[test]
 fn a_rolling_restart_and_a_short_silence_cause_no_incident() {
     let mut rig = Rig::running();
     for nth in 1..5 {
