@@ -835,9 +835,12 @@ impl Node {
         match decoded {
             Ok(Message::Exchange(exchange)) => {
                 self.on_exchange(from, &exchange);
-                self.observer
-                    .directory
-                    .on_exchange(self.ctx.now, &self.members, from);
+                self.observer.directory.on_exchange(
+                    self.ctx.now,
+                    &self.members,
+                    from,
+                    self.config.zone.as_ref(),
+                );
             }
             Ok(Message::OtherCluster(refusal)) => self.on_cluster_refusal(from, &refusal),
             Ok(Message::MeshFull(_)) => {

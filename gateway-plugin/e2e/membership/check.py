@@ -122,6 +122,47 @@ async def reused_addresses(signal_number, network):
         require("different mesh secret" not in other.process.log.read_text(), "an address was dialled after a goodbye")
 
 
+async def firewalled_seed(network):
+    """The only seed returns where its peers cannot reach it. It dials nobody, so it has no way to notice."""
+    seed, *others = gateways = [network.gateway() for _ in range(3)]
+    network.publish([seed])
+    await expect_converged(gateways, "start 3")
+
+    await seed.stop()
+    network.set_link(seed.host, "down")
+    seed = network.gateway(seed.host)
+    await expect_converged(others, "stop the seed")
+    await expect_undisturbed([others], 30)
+    for gateway in others:
+        await gateway.expect_text(f"degraded  No gateway answers at {network.address(seed.host)}")
+
+    network.set_link(seed.host, "up")
+    await expect_converged([seed, *others], "open the firewall")
+
+
+async def vanished_zone(network):
+    eu, us = ([network.gateway(flags=f"--zone {zone}") for _ in range(2)] for zone in ("eu", "us"))
+    network.publish(eu + us)
+    await expect_converged(eu + us, "start 4")
+
+    for gateway in us:
+        network.set_link(gateway.host, "down")
+    network.publish(eu)
+    await asyncio.sleep(30)
+    for gateway in eu:
+        await gateway.expect_text("partitioned  Zone us is cut off from zone eu")
+
+    for gateway in us:
+        network.set_link(gateway.host, "up")
+    network.publish(eu + us)
+    await expect_converged(eu + us, "the zone returns")
+
+    await asyncio.gather(*(gateway.stop() for gateway in us))
+    network.publish(eu)
+    await expect_converged(eu, "the zone shuts down")
+    await expect_undisturbed([eu], 70)
+
+
 async def dead_name_server(network):
     await network.listen(asyncio.DatagramProtocol(), 2, 53)
     Path("resolv.conf").write_text(f"nameserver {network.address(2)}\nnameserver {network.address(HUB)}\n")
@@ -134,6 +175,8 @@ async def dead_name_server(network):
 
 
 CASES = {
+    "firewalled-seed": firewalled_seed,
+    "vanished-zone": vanished_zone,
     "scaling-sigterm-ipv4": partial(scaling, signal.SIGTERM),
     "scaling-sigkill-ipv4": partial(scaling, signal.SIGKILL),
     "reused-addresses-sigterm": partial(reused_addresses, signal.SIGTERM),

@@ -121,6 +121,10 @@ class Network:
     def publish(self, gateways, name=SEED):
         self.dns.records[name] = [self.address(gateway.host) for gateway in gateways]
 
+    def set_link(self, host, state):
+        """Connects a host to the network ("up"), or drops all its packets ("down")."""
+        shell(f"ip link set host{host} {'master hub' if state == 'up' else 'nomaster'}")
+
     def gateway(self, host=None, files="production", flags=""):
         """Starts a gateway under a new name, by default on a new host."""
         self.started += 1

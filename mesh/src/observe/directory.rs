@@ -4,10 +4,14 @@
 //! The node hears of a gateway either directly, through its periodic *exchange* messages, or second-hand, through other
 //! gateways' summaries. Entries are keyed by name, because a gateway gets a new replica ID whenever it restarts. They
 //! are limited in number (I9), and expire after a while unless a seed still lists the gateway.
+//!
+//! The last gateways of another zone are also kept if they went silent without a goodbye. A zone that is cut off often
+//! drops out of DNS as well, so neither DNS nor time shows that it was removed on purpose. Zones are only learned
+//! first-hand, so that an operator can make the mesh forget a zone with a rolling restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
 use crate::input::MonoTime;
 use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_MS, SUMMARY_MS};
@@ -25,7 +29,7 @@ const LAST_SEEN_MARGIN_MS: i64 = 500;
 const SILENT_MS: u64 = 3 * SUMMARY_MS;
 
 /// A directory entry.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct KnownGateway {
     /// The gateway's current replica ID, or `None` if it is only known second-hand.
     pub(crate) replica_id: Option<ReplicaId>,
@@ -36,6 +40,8 @@ pub(crate) struct KnownGateway {
     pub(crate) has_left: bool,
     /// How a seed last listed the gateway, if any seed has.
     pub(crate) seed_record: Option<SeedRecord>,
+    /// The gateway's zone, if it was seen directly and is in another zone than this gateway.
+    remote_zone: Option<ZoneName>,
 }
 
 impl KnownGateway {
@@ -49,11 +55,50 @@ const fn signed_ms(time: MonoTime) -> i64 {
     (time.us / 1_000).cast_signed()
 }
 
+/// For each other zone, when any of its gateways was last seen.
+#[derive(Clone, Debug, Default)]
+struct ZoneSightings {
+    seen_at_ms: BTreeMap<ZoneName, i64>,
+}
+
+impl ZoneSightings {
+    fn record(&mut self, entry: &KnownGateway) {
+        if let Some(zone) = &entry.remote_zone {
+            let seen_at_ms = self.seen_at_ms.entry(zone.clone()).or_insert(i64::MIN);
+            *seen_at_ms = entry.seen_at_ms.max(*seen_at_ms);
+        }
+    }
+
+    /// Forgets the zones without gateways, once there are more zones than gateways.
+    fn trim(&mut self, entries: &BTreeMap<GatewayName, KnownGateway>) {
+        if self.seen_at_ms.len() <= entries.len() {
+            return;
+        }
+
+        let in_use: BTreeSet<_> = entries
+            .values()
+            .filter_map(|entry| entry.remote_zone.as_ref())
+            .collect();
+        self.seen_at_ms.retain(|zone, _| in_use.contains(zone));
+    }
+
+    /// Returns whether a silent gateway took its zone with it: it said no goodbye, and no gateway in its zone outlasted
+    /// it by more than [`SILENT_MS`].
+    fn has_vanished_with(&self, entry: &KnownGateway) -> bool {
+        let Some(zone) = &entry.remote_zone else {
+            return false;
+        };
+        let outlasted_ms = self.seen_at_ms[zone] - entry.seen_at_ms;
+        !entry.has_left && outlasted_ms <= SILENT_MS.cast_signed()
+    }
+}
+
 /// The known gateways, by name.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     entries: BTreeMap<GatewayName, KnownGateway>,
     seeds: SeedView,
+    zones: ZoneSightings,
 }
 
 impl Directory {
@@ -79,13 +124,18 @@ impl Directory {
         self.seeds.lists_only_self
     }
 
-    /// Returns whether a gateway has gone silent without saying goodbye, and DNS has stopped listing it.
-    pub(crate) fn is_dropped_from_dns(
+    /// Returns whether a silent gateway is no longer missed, because DNS has dropped it but its zone has not vanished.
+    pub(crate) fn is_excused_by_dns(
         &self,
         now: MonoTime,
         name: &GatewayName,
         entry: &KnownGateway,
     ) -> bool {
+        self.is_dropped_from_dns(now, name, entry) && !self.zones.has_vanished_with(entry)
+    }
+
+    /// Returns whether a gateway has gone silent without saying goodbye, and DNS has stopped listing it.
+    fn is_dropped_from_dns(&self, now: MonoTime, name: &GatewayName, entry: &KnownGateway) -> bool {
         let is_silent = !entry.has_left && entry.age_ms(now) > SILENT_MS;
         is_silent
             && entry
@@ -104,8 +154,17 @@ impl Directory {
     }
 
     /// Records a direct sighting of a peer, after its exchange was stored in `members`.
-    pub(crate) fn on_exchange(&mut self, now: MonoTime, members: &Members, from: ReplicaId) {
-        let Some(name) = members.get(from).and_then(|peer| peer.name.as_ref()) else {
+    pub(crate) fn on_exchange(
+        &mut self,
+        now: MonoTime,
+        members: &Members,
+        from: ReplicaId,
+        own_zone: Option<&ZoneName>,
+    ) {
+        let Some(peer) = members.get(from) else {
+            return;
+        };
+        let Some(name) = &peer.name else {
             return;
         };
         let is_sender_active = is_active(members, from);
@@ -128,6 +187,7 @@ impl Directory {
             replica_id: Some(from),
             seen_at_ms: signed_ms(now),
             has_left: !is_sender_active,
+            remote_zone: peer.zone.clone().filter(|zone| Some(zone) != own_zone),
         };
         self.insert(name.clone(), entry);
     }
@@ -147,6 +207,7 @@ impl Directory {
                 seen_at_ms,
                 has_left: report.left,
                 seed_record: report.seed_record,
+                remote_zone: None,
             };
             if !is_expired(now, &self.seeds, &name, &entry) {
                 self.insert(name, entry);
@@ -159,6 +220,7 @@ impl Directory {
         if newer_by_ms > LAST_SEEN_MARGIN_MS {
             entry.seen_at_ms = seen_at_ms;
             entry.has_left = report.left;
+            self.zones.record(entry);
         } else if newer_by_ms > -LAST_SEEN_MARGIN_MS {
             // We already know this sighting, but the peer may have seen a shutdown announcement that we missed.
             entry.has_left |= report.left;
@@ -176,7 +238,9 @@ impl Directory {
 
     /// Adds or replaces an entry, and evicts the least recently seen one if the directory is full.
     fn insert(&mut self, name: GatewayName, entry: KnownGateway) {
+        self.zones.record(&entry);
         self.entries.insert(name, entry);
+        self.zones.trim(&self.entries);
         if self.entries.len() <= GATEWAYS_MAX + DEPARTED_GATEWAYS_MAX {
             return;
         }
@@ -188,10 +252,12 @@ impl Directory {
         }
     }
 
-    /// Removes the gateways that have not been seen for [`GONE_MS`], unless a seed still lists them.
+    /// Removes the gateways that have not been seen for [`GONE_MS`], unless a seed still lists them or their whole zone
+    /// has vanished.
     pub(crate) fn trim(&mut self, now: MonoTime) {
-        self.entries
-            .retain(|name, entry| !is_expired(now, &self.seeds, name, entry));
+        self.entries.retain(|name, entry| {
+            !is_expired(now, &self.seeds, name, entry) || self.zones.has_vanished_with(entry)
+        });
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&GatewayName, &KnownGateway)> {

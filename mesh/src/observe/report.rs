@@ -137,10 +137,7 @@ impl Components<'_> {
         let mut status = PeerStatus {
             name: name.to_string(),
             left: entry.has_left,
-            dropped_from_dns: self
-                .observer
-                .directory
-                .is_dropped_from_dns(now, name, entry),
+            dropped_from_dns: self.observer.directory.is_excused_by_dns(now, name, entry),
             seed_record: entry.seed_record,
             last_seen_ms: Some(entry.age_ms(now)),
             ..PeerStatus::default()

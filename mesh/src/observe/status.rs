@@ -79,7 +79,8 @@ pub struct PeerStatus {
     pub member: Option<bool>,
     /// Whether the gateway shut down gracefully.
     pub left: bool,
-    /// Whether the peer is unreachable, and the seed name that used to list it now resolves without it.
+    /// Whether the peer is unreachable, and the seed name that used to list it now resolves without it. This stays
+    /// `false` if the peer's whole zone has vanished, because that is a fault whatever DNS says.
     #[serde(default)]
     pub dropped_from_dns: bool,
     /// How a seed last listed the peer. Only summaries carry this.

@@ -139,7 +139,7 @@ pub(crate) fn unreachable_share(status: &Status) -> f64 {
 
     let mut reachable_by_name: BTreeMap<&str, bool> = BTreeMap::new();
     for peer in &status.peers {
-        // The status keeps a silent peer for as long as a seed lists it, but a dead seed must not affect routing forever.
+        // The status can keep a silent peer forever, but a dead seed or zone must not affect routing for that long.
         let is_long_gone = peer.last_seen_ms.is_some_and(|ms| ms >= GONE_MS);
         if !peer.left && !is_long_gone && peer.name != status.name {
             *reachable_by_name.entry(&peer.name).or_default() |= peer.is_reachable();

@@ -16,6 +16,8 @@ use crate::{GatewayView, LAST_SEEN_MS_MAX, LinkView, REPORT_MS_MAX};
 const SIMULTANEOUS_MS: u64 = 2_000;
 
 const CHECK_NETWORK: &str = "Check firewalls and routes between their mesh addresses (UDP). The replicas then converge automatically.";
+/// A zone that vanishes without a goodbye is never forgotten, so the advice for single gateways does not apply.
+const CHECK_ZONE: &str = "If a zone's gateways have stopped, start them again. If the zone is gone for good, remove it from the seeds, and restart the remaining gateways one at a time.";
 
 /// The link graph of the gateways that are still members of the mesh.
 pub(crate) struct Links<'a> {
@@ -206,6 +208,7 @@ impl<'a> Links<'a> {
         if let Some(zones) = self.describe_cut_off_zones(&unreachable) {
             let summary = &mut finding.text.summary;
             *summary = format!("{zones}. {summary}");
+            finding.text.action = format!("{CHECK_NETWORK} {CHECK_ZONE}");
         }
 
         // A partition can look like individual failures as it begins or heals, so both are tracked as one incident.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use covey_crdt::id::ZoneName;
 use covey_mesh::limits::GONE_MS;
 use covey_mesh::node::NodeConfig;
 use covey_mesh::status::PeerStatus;
@@ -43,11 +44,27 @@ fn start_without_gossip(world: &mut World, config: ProcessConfig) -> usize {
     world.start(config)
 }
 
+/// Returns a pod in a zone. The first two are in eu, and all others are in us.
+fn pod_in_zone(index: usize) -> ProcessConfig {
+    ProcessConfig {
+        adjust: |node, net| {
+            shared_settings(node, net);
+            let is_in_eu = matches!(node.name.as_str(), "g0" | "g1");
+            node.zone = ZoneName::new(if is_in_eu { "eu" } else { "us" }).ok();
+        },
+        ..pod(index)
+    }
+}
+
 async fn pods(count: usize) -> World {
+    start_mesh(count, pod).await
+}
+
+async fn start_mesh(count: usize, config: fn(usize) -> ProcessConfig) -> World {
     let mut world = World::new(1, Paths::healthy());
     publish(&world, SEED, &Vec::from_iter(0..count));
     for index in 0..count {
-        start_without_gossip(&mut world, pod(index));
+        start_without_gossip(&mut world, config(index));
     }
 
     world.until("a mesh", SOON, World::agrees).await;
@@ -239,6 +256,71 @@ fn a_crashed_gateway_is_expected_until_a_successful_lookup_omits_it() {
         // DNS may have dropped the far side of a partition, so the gateway is still dialled.
         start_without_gossip(&mut world, gateway(1, &[]));
         world.until("the return", SOON, World::agrees).await;
+    });
+}
+
+#[test]
+fn a_vanished_zone_is_missed_until_it_returns_although_dns_drops_it() {
+    run(async {
+        let mut world = start_mesh(4, pod_in_zone).await;
+        world.crash(2);
+        world.crash(3);
+        publish(&world, SEED, &[0, 1]);
+        for wait in [SOON, Duration::from_millis(GONE_MS)] {
+            sleep(wait).await;
+            world.pass(Duration::from_secs(1)).await;
+            assert_eq!(missing(&world, 0), ["g2", "g3"]);
+            assert_eq!(missing(&world, 1), ["g2", "g3"]);
+        }
+
+        // The zone returns with a new gateway.
+        publish(&world, SEED, &[0, 1, 4]);
+        start_without_gossip(&mut world, pod_in_zone(4));
+        world.pass(SOON).await;
+        for index in [0, 1, 4] {
+            assert_eq!(missing(&world, index), [""; 0]);
+        }
+    });
+}
+
+#[test]
+fn a_rolling_restart_forgets_a_vanished_zone() {
+    run(async {
+        let mut world = start_mesh(4, pod_in_zone).await;
+        // A goodbye at the same time does not speak for the other gateway.
+        world.crash(2);
+        world.leave(3).await;
+        publish(&world, SEED, &[0, 1]);
+        world.pass(SOON).await;
+
+        for index in [0, 1] {
+            assert_eq!(missing(&world, index), ["g2"]);
+            world.leave(index).await;
+            world.restart(index);
+            world.pass(SOON).await;
+            assert_eq!(missing(&world, index), [""; 0]);
+        }
+    });
+}
+
+#[test]
+fn crashes_in_live_zones_and_the_orderly_shutdown_of_a_zone_leave_nobody_missing() {
+    run(async {
+        let mut world = start_mesh(4, pod_in_zone).await;
+        world.crash(1);
+        world.crash(2);
+        publish(&world, SEED, &[0, 3]);
+        world.pass(SOON).await;
+        assert_eq!(missing(&world, 0), [""; 0]);
+
+        world.leave(3).await;
+        publish(&world, SEED, &[0]);
+        world.pass(SOON).await;
+        assert_eq!(missing(&world, 0), [""; 0]);
+
+        sleep(Duration::from_millis(GONE_MS)).await;
+        world.pass(Duration::from_secs(1)).await;
+        assert_eq!(world.process(0).status().peers, []);
     });
 }
 

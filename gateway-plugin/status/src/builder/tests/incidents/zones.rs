@@ -189,8 +189,13 @@ fn a_zone_that_is_cut_off_is_named_on_both_sides() {
     ] {
         let mut rig = zoned();
         rig.cut(one_side, other_side);
-        let reason = &rig.run(30).verdict.reason;
+        let snapshot = rig.run(30);
+        let reason = &snapshot.verdict.reason;
         assert!(reason.starts_with(expected), "{reason}");
+
+        let action = &snapshot.incidents[0].action;
+        let explains_removal = action.contains("If the zone is gone for good");
+        assert_eq!(explains_removal, expected.starts_with("Zone"), "{action}");
     }
 }
 
