@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use covey_mesh::status::{PeerStatus, Phase};
+use covey_mesh::status::PeerStatus;
 use covey_mesh_net::Mesh;
 use covey_router::Router;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -40,7 +40,7 @@ pub(super) async fn watch(router: Arc<Router>, mesh: Mesh, has_joined: Arc<Atomi
         }
         router.probes().record_peers(&status);
 
-        if is_synced(&router, status.phase) {
+        if router.link().is_synced(status.phase) {
             has_joined.store(true, Ordering::Release);
         }
 
@@ -53,17 +53,7 @@ pub(super) async fn watch(router: Arc<Router>, mesh: Mesh, has_joined: Arc<Atomi
 }
 
 async fn until_synced(router: &Router, mesh: &Mesh) {
-    while !is_synced(router, mesh.basic_status().phase) {
+    while !router.link().is_synced(mesh.basic_status().phase) {
         sleep(SYNC_POLL_PAUSE).await;
-    }
-}
-
-/// Returns whether a replica in this phase can be used for routing.
-fn is_synced(router: &Router, phase: Phase) -> bool {
-    match phase {
-        Phase::Joining => false,
-        Phase::Clean => true,
-        // A gateway that was cut off during its initial copy serves with what it has.
-        Phase::Dirty => router.link().view().is_complete(),
     }
 }

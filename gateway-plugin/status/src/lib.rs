@@ -5,7 +5,7 @@
 //!
 //! | question | modules |
 //! |---|---|
-//! | What does a gateway report about itself? | [`own`] |
+//! | What does a gateway report about itself? | [`own`], `readiness` |
 //! | What is shown? | `snapshot`, `worker`, `models`, `details` |
 //! | How is a snapshot built? | `builder`, from `gateways`, `groups`, `workers`, `feeds`, `traffic`, `events` |
 //! | What do clients experience, and how many workers do they need? | `results`, `speeds`, `headroom`, `scaling_hold` |
@@ -38,6 +38,7 @@ mod incident_kind;
 mod models;
 mod network;
 pub mod own;
+mod readiness;
 #[cfg(test)]
 mod reference;
 mod reports;
@@ -72,6 +73,7 @@ pub use incident::{Change, Incident, Severity, Text};
 pub use incident_kind::IncidentKind;
 pub use models::{CurveView, ModelView, TenantView, ZoneDemand};
 pub use network::{NetworkView, RecoveryView};
+pub use readiness::{Readiness, ReadinessCheck};
 pub use results::counts::QueueView;
 pub use results::view::{MissCauses, OUTCOMES, PhasesView, ResultsView, UnstablePrefix};
 pub use secret_problem::SecretProblem;

@@ -19,6 +19,8 @@ use crate::world::World;
 #[derive(Debug)]
 pub(super) struct Convergence {
     end_us: u64,
+    /// Whether the fault is a restart that may still be under way at `end_us`.
+    awaits_shutdowns: bool,
     target: Option<Target>,
     /// The time to converge in seconds, or why the mesh has not converged yet.
     pub(super) time_s: Result<f64, Obstacle>,
@@ -40,15 +42,30 @@ impl Convergence {
     pub(super) const fn new(end_us: u64) -> Self {
         Self {
             end_us,
+            awaits_shutdowns: false,
             target: None,
             time_s: Err(Obstacle::RunEnded),
         }
+    }
+
+    /// Creates the measurement for a restart that ends at this virtual time, or later if gateways are still shutting down.
+    pub(super) const fn after_shutdowns(end_us: u64) -> Self {
+        let mut convergence = Self::new(end_us);
+        convergence.awaits_shutdowns = true;
+        convergence
     }
 
     /// Checks whether the mesh has converged. The first call after the fault determines the state to reach.
     pub(super) fn observe(&mut self, world: &World) {
         // The events that end the fault are scheduled at `end_us`, so they may still be pending at that instant.
         if self.time_s.is_ok() || world.now_us() <= self.end_us {
+            return;
+        }
+
+        self.awaits_shutdowns = self.awaits_shutdowns
+            && (0..world.plan().nodes).any(|gateway| world.is_shutting_down(gateway));
+        if self.awaits_shutdowns {
+            self.end_us = world.now_us();
             return;
         }
 

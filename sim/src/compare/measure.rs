@@ -4,6 +4,8 @@
 //! failed request belongs to the period in which it fails instead, because a fault also breaks requests that arrived
 //! earlier.
 //!
+//! A restart lasts longer than scheduled if its gateways need more time to drain their requests.
+//!
 //! A fault's *impact window* is the fault itself plus up to [`FAULT_RECOVERY_MS`] of recovery. Failures in that window
 //! count against the fault. The time outside all impact windows is *fault-free*, and the fault-free time at the end of
 //! the run is the *tail*.
@@ -172,14 +174,19 @@ impl<'a> Run<'a> {
         let serving = self.world().plan().serving.as_ref();
         let runs_to_end = serving.is_some_and(|serving| serving.runs_to_end);
 
+        let mut previous_us = self.world().now_us();
         while self.simulation.tick() {
-            let world = &mut self.simulation.world;
-            on_tick(world);
+            let now_us = self.world().now_us();
+            on_tick(self.world());
 
             // A finite workload is measured until its last session ends.
             if runs_to_end {
-                self.measured_us.end = self.measured_us.end.max(world.now_us() + TICK_US);
+                self.measured_us.end = self.measured_us.end.max(now_us + TICK_US);
             }
+            self.extend_late_restarts(previous_us);
+            previous_us = now_us;
+
+            let world = &mut self.simulation.world;
             if let Some(observer) = &mut self.mesh {
                 observer.observe(world, self.measured_us.end);
             }
@@ -191,6 +198,25 @@ impl<'a> Run<'a> {
                 }
                 if self.scenario.has_automatic_warmup && self.has_all_results() {
                     break;
+                }
+            }
+        }
+    }
+
+    /// Extends the faults that were due to end since `previous_us`, but whose gateways are still shutting down. No fault
+    /// extends beyond the measurement window.
+    fn extend_late_restarts(&mut self, previous_us: u64) {
+        let world = &self.simulation.world;
+        let is_shutting_down = |process: &Process| matches!(*process, Process::Gateway(gateway) if world.is_shutting_down(gateway));
+        let end_ms = (world.now_us() / 1_000 + 1).min(self.measured_us.end / 1_000);
+
+        for (index, fault) in self.faults.iter_mut().enumerate() {
+            let is_due =
+                (previous_us + 1..=world.now_us()).contains(&(fault.during_ms.end * 1_000));
+            if is_due && fault.stops.iter().any(is_shutting_down) {
+                fault.during_ms.end = end_ms;
+                if let Some(observer) = &mut self.mesh {
+                    observer.extend_fault(index, end_ms * 1_000);
                 }
             }
         }
@@ -424,8 +450,10 @@ impl<'a> Run<'a> {
         };
 
         let fault = &self.faults[index];
+        let scheduled_end_ms = self.scenario.faults[index].during_ms.end + self.shift_ms;
         FaultResults {
             name: fault.name.clone(),
+            overrun_s: (fault.during_ms.end - scheduled_end_ms) as f64 / 1e3,
             converge_s: None,
             restarted_cache_hit_rate: self.restarted_cache_hit_rate(fault),
             during: self.period_with_failures(&[to_us(&fault.during_ms)], None, &counts_failure),

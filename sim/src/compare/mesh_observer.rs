@@ -95,6 +95,20 @@ impl MeshObserver {
         }
     }
 
+    /// Moves the end of a late restart, which must not have been observed yet.
+    pub(super) fn extend_fault(&mut self, index: usize, end_us: u64) {
+        let (fault, convergence) = &mut self.faults[index];
+        fault.end = end_us;
+        *convergence = Convergence::after_shutdowns(end_us);
+
+        let faults = self.faults.iter();
+        self.upcoming_us = faults
+            .flat_map(|(fault, _)| [fault.start, fault.end])
+            .chain([self.start_us])
+            .filter(|at_us| !self.boundaries.contains_key(at_us))
+            .collect();
+    }
+
     /// Returns whether the window has ended and the mesh has converged.
     pub(super) const fn is_finished(&self) -> bool {
         self.converged_bytes.is_some()

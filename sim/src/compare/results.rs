@@ -203,6 +203,8 @@ pub struct GroupResults {
 pub struct FaultResults {
     /// The fault's kind and targets, such as `kill w0..2`.
     pub name: String,
+    /// How many seconds longer than scheduled the fault lasted, because gateways were still draining their requests.
+    pub overrun_s: f64,
     /// Seconds from the end of the fault until the mesh converged. `None` without a mesh, or if it did not converge.
     pub converge_s: Option<f64>,
     /// The cache hit rate at the gateways that the fault stopped, in the first 5 s after the fault.
@@ -587,6 +589,7 @@ fn mean_period(runs: &[&Results], select: impl Fn(&Results) -> Period) -> Period
 fn mean_fault(runs: &[&Results], index: usize) -> FaultResults {
     FaultResults {
         name: runs[0].faults[index].name.clone(),
+        overrun_s: mean(runs.iter().map(|run| run.faults[index].overrun_s)).unwrap_or(0.0),
         converge_s: mean_if_complete(runs, |run| run.faults[index].converge_s),
         restarted_cache_hit_rate: mean(
             runs.iter()

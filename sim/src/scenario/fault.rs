@@ -65,12 +65,13 @@ pub enum Fault {
         /// The gateway.
         node: usize,
     },
-    /// A stopped gateway starts with an empty replica and a new replica ID.
+    /// A stopped gateway starts with an empty replica and a new replica ID. A gateway that is still shutting down starts
+    /// once it has exited.
     Restart {
         /// The gateway.
         node: usize,
     },
-    /// A gateway shuts down gracefully.
+    /// A gateway shuts down gracefully: it drains its requests, and then leaves the mesh.
     Leave {
         /// The gateway.
         node: usize,

@@ -164,6 +164,10 @@ pub(super) enum FollowUp {
     Start {
         node: usize,
     },
+    /// A graceful shutdown checks whether it can proceed.
+    Shutdown {
+        node: usize,
+    },
     Stall {
         nth: usize,
     },

@@ -37,8 +37,8 @@ impl World {
             }
 
             Fault::Crash { node } => self.stop(node),
-            Fault::Restart { node } => self.start(node),
-            Fault::Leave { node } => self.leave(node),
+            Fault::Restart { node } => self.restart(node),
+            Fault::Leave { node } => self.shut_down(node),
             Fault::Pause { node, for_ms } => self.pause(node, for_ms),
             Fault::RollingRestart {
                 gap_ms,
@@ -353,9 +353,10 @@ impl World {
                 off_ms,
                 until_us,
             } => self.flap(cut, on_ms, off_ms, until_us),
-            FollowUp::Stop { node, leave: true } => self.leave(node),
+            FollowUp::Stop { node, leave: true } => self.shut_down(node),
             FollowUp::Stop { node, leave: false } => self.stop(node),
-            FollowUp::Start { node } => self.start(node),
+            FollowUp::Start { node } => self.restart(node),
+            FollowUp::Shutdown { node } => self.continue_shutdown(node),
             FollowUp::Stall { nth: index } => {
                 let slow = self.plan.slow[index];
                 self.pause(slow.node, slow.for_ms);

@@ -38,6 +38,7 @@ mod recovery;
 mod replication_counters;
 mod rules;
 mod serving;
+mod shutdowns;
 mod slot;
 mod snapshot;
 mod traced;

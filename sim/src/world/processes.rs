@@ -1,5 +1,5 @@
-//! The lifecycle of gateway processes: starting, crashing, shutting down, suspending, and restoring or cloning a
-//! machine snapshot.
+//! The lifecycle of gateway processes: starting, crashing, suspending, and restoring or cloning a machine snapshot.
+//! Graceful shutdowns are in [`super::shutdowns`].
 //!
 //! A `slot` is the index of a gateway's simulated machine, and a node is the mesh state machine running on it. Each
 //! start gets a new replica ID, the identity under which the node writes. Snapshots are hazardous because they bring
@@ -7,7 +7,7 @@
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::host::Host;
-use covey_mesh::input::{Input, Link, Local, MonoTime};
+use covey_mesh::input::{Input, Link, MonoTime};
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::{Node, NodeConfig};
 
@@ -53,6 +53,7 @@ impl World {
         state.timer_us = None;
         state.paused_until_us = None;
         state.postponed.clear();
+        state.shutdown = None;
         state.retired_replica_id = Some(replica_id);
     }
 
@@ -153,14 +154,6 @@ impl World {
         self.finish_turn(slot);
     }
 
-    /// Shuts a gateway down gracefully: it notifies its peers, saves its replica and finishes its requests.
-    pub(super) fn leave(&mut self, slot: usize) {
-        self.drain_router(slot);
-        self.handle(slot, Input::Local(Local::Leave));
-        self.save_at_shutdown(slot);
-        self.stop(slot);
-    }
-
     /// Restarts a gateway with the same name as `source`, to simulate a misconfiguration.
     pub(super) fn restart_with_name(&mut self, slot: usize, source: usize) {
         self.stop(slot);
@@ -168,8 +161,12 @@ impl World {
         self.start(slot);
     }
 
-    /// Takes a snapshot of a gateway's machine. Returns `None` if the gateway is not running.
+    /// Takes a snapshot of a gateway's machine. Returns `None` if the gateway is not running, or is about to exit.
     fn snapshot_machine(&self, slot: usize) -> Option<Box<MachineSnapshot>> {
+        if self.is_leaving(slot) {
+            return None;
+        }
+
         let state = &self.slots[slot];
         let node = state.node.clone()?;
 

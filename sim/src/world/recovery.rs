@@ -78,6 +78,7 @@ impl World {
         state.clock.correct(self.now_us, error_ms);
         state.copy = None;
 
+        self.abort_shutdown(slot);
         self.set_newer_version(slot, false);
         if self.slots[slot].name != self.slots[slot].first_name {
             self.stop(slot);

@@ -10,6 +10,7 @@ use covey_mesh::node::Node;
 
 use super::disks::Disk;
 use super::serving::Gateway;
+use super::shutdowns::Shutdown;
 use crate::check::invariants::{HighWater, LocalPending, PeerPending, ReadIndex, ReplicaSnapshot};
 use crate::kernel::Clock;
 
@@ -87,6 +88,7 @@ pub(super) struct Slot {
     pub(super) paused_until_us: Option<u64>,
     /// Inputs that arrived during the suspension.
     pub(super) postponed: VecDeque<Input>,
+    pub(super) shutdown: Option<Shutdown>,
     pub(super) copy: Option<Box<MachineSnapshot>>,
     pub(super) disk: Disk,
     /// Peers to which the node must not push.
@@ -130,6 +132,7 @@ impl Slot {
             timer_us: None,
             paused_until_us: None,
             postponed: VecDeque::new(),
+            shutdown: None,
             copy: None,
             disk: Disk::default(),
             blocked: BTreeSet::new(),

@@ -12,6 +12,7 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_mesh::input::{Load, Local};
+use covey_mesh::status::Phase;
 
 use super::sink::Sink;
 use super::view::{VIEW_AGE_MAX, View};
@@ -68,6 +69,18 @@ impl MeshLink {
     #[must_use]
     pub fn is_stale(&self) -> bool {
         self.is_joining() || !self.view.is_complete() || self.is_stalled()
+    }
+
+    /// Returns whether a replica in this phase can be used for routing. A new gateway is not ready before then.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_synced(&self, phase: Phase) -> bool {
+        match phase {
+            Phase::Joining => false,
+            Phase::Clean => true,
+            // A gateway that was cut off during its initial copy serves with what it has.
+            Phase::Dirty => self.view.is_complete(),
+        }
     }
 
     /// Returns whether the replica is still bootstrapping from its peers.

@@ -290,7 +290,7 @@ fn describe_errors(results: &Results) -> String {
     )
 }
 
-/// Reports the fault with the lowest cache hit rate, and any faults that saw no traffic.
+/// Reports the fault with the lowest cache hit rate, and any faults that saw no traffic or overran their schedule.
 fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
     let results = &method.mean;
     let mut sentences = Vec::new();
@@ -315,6 +315,13 @@ fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
         if fault.during.requests == 0.0 {
             sentences.push(format!("No request arrived during `{}`.", fault.name));
         }
+        if fault.overrun_s >= 1.0 {
+            sentences.push(format!(
+                "`{}` lasted {:.0} s longer than scheduled, because each gateway first drained its requests. Its results \
+                 include that time.",
+                fault.name, fault.overrun_s
+            ));
+        }
     }
 
     sentences
@@ -333,7 +340,8 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
     }
     for (index, fault) in scenario.faults.iter().enumerate() {
         let from_s = to_file_seconds(fault.during_ms.start);
-        let to_s = to_file_seconds(fault.during_ms.end);
+        let overrun_s = methods[0].mean.faults[index].overrun_s;
+        let to_s = to_file_seconds(fault.during_ms.end) + overrun_s.round();
         let heading = format!("{}, {from_s} s to {to_s} s", fault.name);
         table.add_section(&heading, methods, |method| fault_row(method, index));
     }

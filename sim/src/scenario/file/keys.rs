@@ -622,8 +622,8 @@ pub(super) struct FaultKeys {
     /// Gives all links of these gateways or zones a worse `delay`, `jitter`, `loss` or `bandwidth`, in both directions.
     /// A link that is already worse keeps its value.
     pub(super) degrade: Option<Value>,
-    /// Restarts these gateways or workers one at a time. Gateways shut down gracefully. Workers lose their requests and
-    /// caches.
+    /// Restarts these gateways or workers one at a time. Workers lose their requests and caches. A gateway first
+    /// [drains its requests](simulator.md#gateway-restarts), which can make the fault last longer.
     pub(super) restart: Option<Value>,
     /// Kills these gateways or workers simultaneously, and restarts them when the fault ends. Workers lose their
     /// caches, and gateways lose any unsaved state. A zone's name kills both its gateways and its workers.

@@ -54,11 +54,11 @@ fn faults_without_times_follow_each_other() {
         windows(&scenario),
         [
             ("partition gw-0..3", 25, 85),
-            ("restart gw-0..7", 90, 105),
-            ("kill w40..79", 110, 125)
+            ("restart gw-0..7", 90, 150),
+            ("kill w40..79", 155, 170)
         ]
     );
-    assert_eq!(scenario.measured_ms, START_MS..START_MS + 185_000);
+    assert_eq!(scenario.measured_ms, START_MS..START_MS + 230_000);
     let faults = faults(FLEET);
     let cut = Cut::Split { side: 0b1111 };
     assert_eq!(
@@ -72,12 +72,12 @@ fn faults_without_times_follow_each_other() {
         )
     );
     assert_eq!(faults[1], (90_000, Fault::Leave { node: 0 }));
-    assert_eq!(faults[16], (105_000, Fault::Restart { node: 7 }));
+    assert_eq!(faults[16], (150_000, Fault::Restart { node: 7 }));
     let (worker, count, for_ms) = (40, 40, 15_000);
     assert_eq!(
         faults[17..],
         [(
-            110_000,
+            155_000,
             Fault::WorkersDown {
                 worker,
                 count,
@@ -203,7 +203,7 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
 fn a_quick_run_keeps_the_load_of_each_worker_and_the_share_that_fails() {
     let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).expect("a valid test");
     assert_eq!((scenario.plan.nodes, scenario.plan.workers), (8, 24));
-    assert_eq!(windows(&scenario)[2], ("kill w4..7", 110, 125));
+    assert_eq!(windows(&scenario)[2], ("kill w4..7", 155, 170));
     assert_eq!(
         scenario.plan.traffic()[0].arrivals,
         Arrivals::Rate { per_s: 60.0 }

@@ -115,13 +115,12 @@ impl Counted {
 }
 
 impl World {
-    /// Returns a gateway's index and router, or `None` if it has no router or checks are disabled.
-    fn audited_router(&self, node: Option<usize>) -> Option<(usize, &Router)> {
+    /// Returns a gateway's router, or `None` if it has no router or checks are disabled.
+    fn audited_router(&self, node: usize) -> Option<&Router> {
         if self.options.checks == Checks::Off {
             return None;
         }
-        let node = node?;
-        Some((node, &self.slots[node].gateway.as_ref()?.router))
+        Some(&self.slots[node].gateway.as_ref()?.router)
     }
 
     fn requested_model(&self, request_id: usize) -> &str {
@@ -136,8 +135,8 @@ impl World {
     }
 
     /// Returns what a gateway's router has published to the mesh, or `None` if the gateway is not audited.
-    pub(super) fn published(&self, node: Option<usize>) -> Option<Published> {
-        let (_, router) = self.audited_router(node)?;
+    pub(super) fn published(&self, node: usize) -> Option<Published> {
+        let router = self.audited_router(node)?;
         Some(Published {
             placements: router.link().placements(),
             pending: router.pending_prompts().current,
@@ -145,8 +144,8 @@ impl World {
     }
 
     /// Records that a request has to wait at its gateway, and checks that its tenant was entitled to the queue space.
-    pub(super) fn audit_waiting(&mut self, request_id: usize, node: Option<usize>) {
-        let Some((node, router)) = self.audited_router(node) else {
+    pub(super) fn audit_waiting(&mut self, request_id: usize, node: usize) {
+        let Some(router) = self.audited_router(node) else {
             return;
         };
 
@@ -274,13 +273,8 @@ impl World {
     }
 
     /// Checks that the router had a valid reason to reject a request.
-    pub(super) fn audit_unrouted(
-        &mut self,
-        request_id: usize,
-        node: Option<usize>,
-        rejection: &Rejection,
-    ) {
-        let Some((node, router)) = self.audited_router(node) else {
+    pub(super) fn audit_unrouted(&mut self, request_id: usize, node: usize, rejection: &Rejection) {
+        let Some(router) = self.audited_router(node) else {
             return;
         };
 
@@ -317,13 +311,13 @@ impl World {
     pub(super) fn audit_rejected(
         &mut self,
         request_id: usize,
-        node: Option<usize>,
+        node: usize,
         before: Option<Published>,
     ) {
-        if let (Some(slot), Some(mut before), Some(after)) = (node, before, self.published(node)) {
+        if let (Some(mut before), Some(after)) = (before, self.published(node)) {
             // The freed slot may have gone to queued requests, whose prompts are announced at once.
             before.pending += self.serving().woken.lock().len();
-            let violations = before.check_rejected(after, self.slots[slot].name.as_str());
+            let violations = before.check_rejected(after, self.slots[node].name.as_str());
             self.outcome.violations.extend(violations);
             self.increment_counter("request-rejected");
             self.service().audit.end(request_id);
@@ -352,7 +346,7 @@ impl World {
     }
 
     /// Records that an engine accepted a request, along with the blocks that the engine will compute for it.
-    pub(super) fn audit_sent(&mut self, request_id: usize, node: Option<usize>, worker: usize) {
+    pub(super) fn audit_sent(&mut self, request_id: usize, node: usize, worker: usize) {
         if self.options.checks == Checks::Off {
             return;
         }
@@ -360,7 +354,7 @@ impl World {
 
         let role = self.service().group(worker).role;
         let worker = self.worker_ids.get(worker);
-        let router = self.audited_router(node).map(|(_, router)| router);
+        let router = self.audited_router(node);
         let incarnation = router.map(|router| router.link().incarnation(&worker));
 
         let service = self.service();
@@ -384,8 +378,7 @@ impl World {
             WorkerRole::Decode => return audit.end(request_id),
         };
 
-        // A gateway that has left publishes nothing.
-        if let Some((node, current)) = node.zip(incarnation) {
+        if let Some(current) = incarnation {
             let incarnation = audit.last_known(node, &worker, current);
             let state = RequestState::Sent {
                 worker,
@@ -492,8 +485,7 @@ impl World {
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             let is_counted =
                 (counted.includes_woken || !is_woken) && last_poll <= counted.until_poll;
-            // After a graceful restart, the request waits at the previous router.
-            let is_at_this_gateway = waiting_at == node && request.node == Some(node);
+            let is_at_this_gateway = waiting_at == node;
             let is_in_same_queue = self.requested_model(other) == self.requested_model(request_id);
 
             let is_competitor = kind == WaitList::Workers || is_in_same_queue;
@@ -526,8 +518,7 @@ impl World {
     /// Checks that a request was not delayed or rejected for lack of workers while a usable one existed (I11). Retries
     /// are exempt.
     fn check_first_attempt(&mut self, request_id: usize, node: usize, outcome: Unrouted<'_>) {
-        let (Some(service), Some((_, router))) = (&self.service, self.audited_router(Some(node)))
-        else {
+        let (Some(service), Some(router)) = (&self.service, self.audited_router(node)) else {
             return;
         };
         let exchange = service.in_flight[&request_id].exchange.as_ref();

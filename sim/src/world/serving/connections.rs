@@ -51,8 +51,7 @@ impl World {
     }
 
     /// Returns the current fault between a gateway and a worker.
-    pub(super) fn path_fault(&self, node: Option<usize>, worker: usize) -> Option<PathFault> {
-        let node = node?;
+    pub(super) fn path_fault(&self, node: usize, worker: usize) -> Option<PathFault> {
         if self.is_cut_off(node, worker) {
             return Some(PathFault::Dropped);
         }
@@ -121,7 +120,7 @@ impl World {
         let path = self
             .serving()
             .zones
-            .path(self.gateway_of(request_id), worker);
+            .path(self.serving().in_flight[&request_id].node, worker);
         let previous_us = request.replies_in_transit.back().map(|(at_us, _)| *at_us);
         if path.delay_us == 0 && !path.is_cut() && previous_us.is_none() {
             return self.reply(request_id, reply);
@@ -143,9 +142,9 @@ impl World {
 
     /// Returns why a gateway stops waiting for a worker's response now, if it does.
     fn connection_failure(&mut self, request_id: usize, connection: Connection) -> Option<Failure> {
-        let node = self.in_flight(request_id).node?;
+        let node = self.in_flight(request_id).node;
         let router = self.router(node)?;
-        let fault = self.path_fault(Some(node), connection.worker);
+        let fault = self.path_fault(node, connection.worker);
         let has_arrived = connection.arrives_us.is_none();
         if fault == Some(PathFault::Reset) && has_arrived {
             return Some(Failure::Broken);
@@ -202,7 +201,7 @@ impl World {
                 return true;
             }
 
-            let result = match worker.and_then(|worker| self.path_fault(Some(node), worker)) {
+            let result = match worker.and_then(|worker| self.path_fault(node, worker)) {
                 Some(PathFault::Dropped) if self.now_us < *timeout_us => return true,
                 Some(PathFault::Dropped) => Ping::Unanswered,
                 Some(PathFault::Reset) => Ping::Reset,

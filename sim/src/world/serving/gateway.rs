@@ -4,17 +4,17 @@
 //! that the simulator drains, and the simulator decides when to tick the router and sample its load.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Waker};
-use std::time::Duration;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::host::Host;
 use covey_mesh::input::Local;
 use covey_mesh::load_sample::LoadSample;
 use covey_router::workers::Worker;
-use covey_router::{Clock, Config, IDLE_TICK, Instant, MeshHost, Router, Sink, WorkerSpec, micros};
+use covey_router::{Clock, Config, IDLE_TICK, MeshHost, Router, Sink, WorkerSpec, micros};
+use covey_status::{Readiness, ReadinessCheck};
 use parking_lot::Mutex;
 
 use super::instant_prober::InstantProber;
@@ -34,6 +34,9 @@ pub(in crate::world) struct Gateway {
     /// Until this time, the gateway may still announce the prompts of abandoned requests.
     pub(in crate::world) keeps_pending_until_us: u64,
     pub(super) stats: Stats,
+    /// Whether the replica has been in sync at least once.
+    pub(super) has_joined: bool,
+    readiness: ReadinessCheck,
     inbox: Arc<Inbox>,
     /// The workers that service discovery reports.
     discovered_workers: BTreeSet<WorkerId>,
@@ -53,12 +56,6 @@ pub(in crate::world) struct Gateway {
     pub(super) wall_clock: Option<Arc<Mutex<kernel::Clock>>>,
 }
 
-/// The router of a gateway that has left the mesh and is finishing its requests.
-pub(super) struct DrainingRouter {
-    pub(super) router: Arc<Router>,
-    pub(super) prober: InstantProber,
-}
-
 /// How a gateway probes its workers.
 pub(super) enum Probing {
     Http(ProbeTasks),
@@ -71,13 +68,10 @@ struct Inbox {
     ops: Mutex<Vec<Local>>,
     is_load_changed: AtomicBool,
     is_joining: AtomicBool,
-    /// When the mesh thread stopped for good, on the router's clock.
-    stopped_at: OnceLock<Instant>,
 }
 
 struct InboxSink {
     inbox: Arc<Inbox>,
-    clock: Clock,
 }
 
 impl Sink for InboxSink {
@@ -93,13 +87,6 @@ impl Sink for InboxSink {
 
     fn is_joining(&self) -> bool {
         self.inbox.is_joining.load(Ordering::Relaxed)
-    }
-
-    fn idle_for(&self) -> Duration {
-        let Some(stopped_at) = self.inbox.stopped_at.get() else {
-            return Duration::ZERO;
-        };
-        self.clock.since(*stopped_at)
     }
 }
 
@@ -117,7 +104,6 @@ impl Gateway {
         let inbox = Arc::new(Inbox::default());
         router.link().connect(InboxSink {
             inbox: Arc::clone(&inbox),
-            clock: router.clock().clone(),
         });
 
         Self {
@@ -125,6 +111,8 @@ impl Gateway {
             router,
             keeps_pending_until_us: 0,
             stats: Stats::default(),
+            has_joined: false,
+            readiness: ReadinessCheck::default(),
             inbox,
             discovered_workers: BTreeSet::new(),
             is_list_changed: false,
@@ -139,19 +127,9 @@ impl Gateway {
         }
     }
 
-    /// Detaches the router from a node that is leaving the mesh. The router no longer uses its index, and ignores its
-    /// peers' queues once it notices that the mesh thread has stopped.
-    pub(super) fn into_draining(self) -> DrainingRouter {
-        self.inbox.is_joining.store(true, Ordering::Relaxed);
-        let now = self.router.clock().now();
-        self.inbox.stopped_at.get_or_init(|| now);
-
-        let prober = InstantProber::default();
-        prober.wake_all(&self.router);
-        DrainingRouter {
-            router: self.router,
-            prober,
-        }
+    /// Returns whether the gateway passes its readiness probe, leaving aside a shutdown.
+    pub(super) fn is_ready(&self) -> bool {
+        self.has_joined && self.readiness.check(&self.router) == Readiness::Ready
     }
 
     /// Adds or removes a worker. The change takes effect at the next [`Self::refresh`].

@@ -18,8 +18,8 @@ impl World {
             return;
         }
 
-        let node = self.gateway_of(request_id);
         let request = &service.in_flight[&request_id];
+        let node = request.node;
         let is_remote = service.zones.is_remote(node, worker);
         let must_stay = self.options.checks > Checks::Off && self.must_stay_at_home(request);
         let attempt = Attempt {
@@ -46,7 +46,8 @@ impl World {
     fn must_stay_at_home(&self, request: &InFlight) -> bool {
         let service = self.serving();
         let client = service.clients.plan(&request.sent);
-        let (Some(node), Some(exchange)) = (request.node, &request.exchange) else {
+        let node = request.node;
+        let Some(exchange) = &request.exchange else {
             return false;
         };
 

@@ -3,7 +3,6 @@
 //! A load balancer sends each request to a random gateway that is ready. It learns of faults without delay. Messages
 //! between clients, gateways and engines take no time unless the plan delays them or they cross zones. Partitions affect
 //! only the mesh and the paths between zones.
-//! A gateway that shuts down gracefully completes its requests, but no longer publishes them.
 //!
 //! | question | module |
 //! |---|---|
@@ -52,7 +51,6 @@ use covey_router::Config;
 use demand::Demand;
 use engines::{MemoryShortage, Server};
 use exchange::Woken;
-use gateway::DrainingRouter;
 use monitor::Monitor;
 
 use super::event::Event;
@@ -88,8 +86,6 @@ pub(super) struct Service {
     woken: Woken,
     /// Worker replies that are held until a suspended gateway resumes.
     postponed: Vec<(usize, Reply)>,
-    /// Routers that are finishing their requests after a graceful shutdown.
-    draining_routers: Vec<DrainingRouter>,
     /// The baseline algorithm that replaces Covey's routers, if one is being benchmarked.
     baseline: Option<BaselineRouter>,
     /// The virtual time that all routers read, in microseconds.
@@ -164,7 +160,6 @@ impl Service {
             in_flight: BTreeMap::new(),
             woken: Woken::default(),
             postponed: Vec::new(),
-            draining_routers: Vec::new(),
             baseline: BaselineRouter::for_plan(plan, serving, block_tokens),
             clock: Arc::default(),
             balancer: Random::new(plan.seed, "load balancer"),

@@ -206,9 +206,7 @@ impl World {
         let group = service.group(worker);
         group.role == WorkerRole::Both
             && group.serves_all_requests_of(service.clients.plan(&request.sent))
-            && request
-                .node
-                .is_some_and(|node| self.must_trust(node, worker))
+            && self.must_trust(request.node, worker)
     }
 
     /// Returns the requests for which a gateway has selected a worker to generate the response.
@@ -283,10 +281,8 @@ impl World {
         let is_settled = self.is_mesh_settled();
         let propagation_us = self.monitor().propagation_us();
         let is_known = |other: &&InFlight| {
-            let is_announced =
-                is_settled && other.node.is_some() && other.arrived_us + propagation_us <= now_us;
-            other.sent.request.tenant == sent.request.tenant
-                && (other.node == Some(node) || is_announced)
+            let is_announced = is_settled && other.arrived_us + propagation_us <= now_us;
+            other.sent.request.tenant == sent.request.tenant && (other.node == node || is_announced)
         };
         let in_flight = self.serving().in_flight.values().filter(is_known).count();
 
@@ -341,7 +337,7 @@ impl World {
     fn check_concurrency(&self, request_id: usize, worker: usize) -> Option<Violation> {
         let service = self.serving();
         let request = &service.in_flight[&request_id];
-        let node = request.node?;
+        let node = request.node;
         let router = self.router(node)?;
         // A learned limit has no ground truth. That a gateway knows the stated slots is part of I19.
         let exchange = request.exchange.as_ref()?;
@@ -366,11 +362,11 @@ impl World {
 
         let is_settled = self.is_mesh_settled() && self.is_in_service(worker);
         for attempt in self.attempts_on(worker) {
-            if attempt.node == Some(node) {
+            if attempt.node == node {
                 grant.local += 1;
             } else if is_settled
                 // A gateway does not announce its attempts on a worker that it cannot reach (I19).
-                && attempt.node.is_some_and(|peer| self.has_reached(peer, worker, AGREEMENT_US))
+                && self.has_reached(attempt.node, worker, AGREEMENT_US)
                 && attempt.granted_us + self.monitor().propagation_us() <= self.now_us
             {
                 grant.announced += 1;
@@ -398,12 +394,11 @@ impl World {
 
         let mut overtaken = Vec::new();
         for (&request_id, request) in service.in_flight.range(..started_id) {
-            if let Some(node) = request.node
-                && is_more_urgent(request)
+            if is_more_urgent(request)
                 && request.awaits_first_attempt()
                 && self.is_suitable(request, worker)
             {
-                overtaken.push((request_id, self.owned_name(node)));
+                overtaken.push((request_id, self.owned_name(request.node)));
             }
         }
 
@@ -425,15 +420,13 @@ impl World {
         let node = self.in_flight(request_id).node;
         let monitor = &mut self.service().monitor;
         monitor.queued.remove(&request_id);
-        if let Some(node) = node {
-            monitor.failed_us.insert((node, worker), now_us);
-        }
+        monitor.failed_us.insert((node, worker), now_us);
     }
 
     /// Checks that a request that fails for lack of a worker was not entitled to stay in the queue (I18).
     pub(super) fn monitor_no_worker(&mut self, request_id: usize) {
-        if let Some(node) = self.in_flight(request_id).node
-            && let Some(queued) = self.monitor().queued.get(&request_id)
+        let node = self.in_flight(request_id).node;
+        if let Some(queued) = self.monitor().queued.get(&request_id)
             && let Some(had_worker_us) = queued.had_worker_us
         {
             let violation = i18_reservations::check_dropped(
@@ -495,7 +488,7 @@ impl World {
             }
             for worker in 0..self.plan.workers {
                 // From behind such a fault, the worker seems to sit on its requests.
-                if self.path_fault(Some(node), worker) == Some(PathFault::Dropped) {
+                if self.path_fault(node, worker) == Some(PathFault::Dropped) {
                     self.service()
                         .monitor
                         .failed_us
@@ -553,27 +546,24 @@ impl World {
     }
 
     /// Records the workers that seem to be filled by clients that bypass the mesh. That is how a peer appears to a gateway
-    /// that has never met it, and to all gateways once it has left the mesh and is finishing its requests.
+    /// that has never met it.
     fn record_external_loads(&mut self) {
         let now_us = self.now_us;
         let loads = &mut self.service().monitor.external_loads;
         loads.retain(|_, load| now_us < load.expires_us);
 
-        let mut requests = self.serving().in_flight.values();
-        let has_departed_gateway = requests.any(|request| request.node.is_none());
-
         for node in 0..self.slots.len() {
             let strangers: Vec<usize> = (0..self.slots.len())
                 .filter(|&peer| peer != node && self.network.connection(node, peer) == 0)
                 .collect();
-            if strangers.is_empty() && !has_departed_gateway {
+            if strangers.is_empty() {
                 continue;
             }
 
             for worker in 0..self.plan.workers {
                 let sequences: usize = self
                     .attempts_on(worker)
-                    .filter(|request| request.node.is_none_or(|peer| strangers.contains(&peer)))
+                    .filter(|request| strangers.contains(&request.node))
                     .map(|request| self.serving().clients.plan(&request.sent).form)
                     .map(|form| form.actual_sequences() as usize)
                     .sum();
@@ -691,7 +681,7 @@ impl World {
         let mut unverified = Size::default();
         for request in self
             .attempts_on(worker)
-            .filter(|request| request.node == Some(node))
+            .filter(|request| request.node == node)
         {
             if self.is_measured(request) {
                 unverified.sequences += 1;
@@ -733,7 +723,7 @@ impl World {
 
         Some(if self.misleading_attempts(worker).next().is_some() {
             Circumstance::MisleadingRequest
-        } else if (0..self.slots.len()).any(|node| self.path_fault(Some(node), worker).is_some()) {
+        } else if (0..self.slots.len()).any(|node| self.path_fault(node, worker).is_some()) {
             Circumstance::FaultAtPeer
         } else {
             Circumstance::Normal
@@ -762,7 +752,7 @@ impl World {
 
         for request_id in self.requests_where(InFlight::awaits_first_attempt) {
             let request = &self.serving().in_flight[&request_id];
-            let Some(node) = request.node else { continue };
+            let node = request.node;
             if !(0..self.plan.workers).any(|worker| self.is_suitable(request, worker)) {
                 continue;
             }
@@ -854,7 +844,6 @@ impl World {
         };
 
         request.awaits_first_attempt()
-            && request.node.is_some()
             && request.arrived_us + waited_us_min <= self.now_us
             && client.form == RequestForm::Plain
             && pool.all(|group| group.serves_all_requests_of(client))
@@ -911,7 +900,7 @@ impl World {
     fn sole_claimant(&self, worker: usize) -> Option<usize> {
         let id = self.worker_ids.get(worker);
         let is_cut_off = |node: usize| {
-            self.path_fault(Some(node), worker).is_some()
+            self.path_fault(node, worker).is_some()
                 && self
                     .router(node)
                     .and_then(|router| router.worker(&id))
@@ -931,7 +920,7 @@ impl World {
                 continue;
             }
 
-            let node = request.node?;
+            let node = request.node;
             if is_cut_off(node) {
                 has_cut_off_peer = true;
                 continue;

@@ -16,7 +16,7 @@ use super::super::{Checks, World};
 use super::Signal;
 use super::endpoints;
 use super::engines::Disruption;
-use super::gateway::{DrainingRouter, Probing};
+use super::gateway::Probing;
 use super::prober::{ProbeTask, SentProbe};
 use crate::check::invariants::i16_probes::{Truth, View};
 use crate::check::invariants::i16_restarts::{self, Scrape, Witness};
@@ -152,9 +152,7 @@ impl World {
     /// Moves a probe along its round trip. Passes the result to its task, or leaves the probe in flight.
     fn advance_probe(&mut self, node: usize, task: &mut ProbeTask, mut sent: SentProbe) {
         let worker = self.worker_ids.number(task.worker.id());
-        if worker
-            .is_some_and(|worker| self.path_fault(Some(node), worker) == Some(PathFault::Dropped))
-        {
+        if worker.is_some_and(|worker| self.path_fault(node, worker) == Some(PathFault::Dropped)) {
             if self.now_us < sent.timeout_us {
                 return task.in_flight.push(sent);
             }
@@ -190,14 +188,14 @@ impl World {
     pub(super) fn connect(&self, node: usize, worker_entry: &Worker) -> Option<usize> {
         let worker = self.worker_ids.number(worker_entry.id())?;
         let is_refused = matches!(
-            self.path_fault(Some(node), worker),
+            self.path_fault(node, worker),
             Some(PathFault::Refused | PathFault::Reset)
         );
         (!is_refused && !self.engines[worker].is_down).then_some(worker)
     }
 
     fn answer_probe(&self, node: usize, worker: usize, request: ProbeRequest) -> Reply {
-        if self.path_fault(Some(node), worker) == Some(PathFault::Forbidden) {
+        if self.path_fault(node, worker) == Some(PathFault::Forbidden) {
             return Reply::new(403, "");
         }
 
@@ -233,23 +231,6 @@ impl World {
                     self.read_metrics(node, worker, router, &worker_entry)
                 }
                 (Probe::Models | Probe::Metrics, None) | (Probe::ServerInfo, _) => {}
-            }
-        }
-    }
-
-    /// Runs a draining router's due health checks. A real gateway keeps probing until its last request has ended, and
-    /// requests may be waiting for the results.
-    pub(super) fn probe_while_draining(&self, draining: &DrainingRouter) {
-        let DrainingRouter { router, prober } = draining;
-        let now = router.clock().now();
-
-        while let Some((worker_entry, probe)) = prober.next(router, now) {
-            if probe == Probe::Health {
-                let check = match self.worker_ids.number(worker_entry.id()) {
-                    Some(worker) if !self.engines[worker].is_down => Check::Passed,
-                    Some(_) | None => Check::Failed,
-                };
-                router.probes().record_check(&worker_entry, check);
             }
         }
     }

@@ -72,9 +72,7 @@ impl World {
         let service = self.serving();
         let server = &service.servers[worker];
         let client = service.clients.plan(&request.sent);
-        let Some(node) = request.node else {
-            return false;
-        };
+        let node = request.node;
 
         server.engine.is_some()
             && service.zones.lists(node, worker)

@@ -34,8 +34,8 @@ const PENDING_AFTER_ABORT_US: u64 = 30_000_000;
 /// A client's attempt that is still in progress.
 pub(super) struct InFlight {
     pub(super) sent: Sent,
-    /// The request's gateway, or `None` if that gateway has left the mesh and is only finishing its requests.
-    pub(super) node: Option<usize>,
+    /// The request's gateway.
+    pub(super) node: usize,
     pub(super) job: Job,
     pub(super) arrived_us: u64,
     /// When the current worker was selected.
@@ -176,14 +176,9 @@ impl World {
             .expect("the request should still be in flight")
     }
 
-    /// Returns the gateway that received a request, even if that gateway has since left the mesh.
-    pub(super) fn gateway_of(&self, request_id: usize) -> usize {
-        let service = self.serving();
-        service.clients.served[service.in_flight[&request_id].sent.served].gateway
-    }
-
-    /// Acts as the load balancer. Picks a random gateway whose mesh state is fresh, and falls back to any running
-    /// gateway. A client leaves its zone only if no gateway runs there. Returns `None` if all are down.
+    /// Acts as the load balancer. Picks a random gateway that is ready. If none is, it fails open like Envoy's panic
+    /// mode, and picks any gateway that accepts connections. A client leaves its zone only if there is no such gateway.
+    /// Returns `None` if all are down or draining.
     fn pick_gateway(&mut self, sent: &Sent) -> Option<usize> {
         // A workload can be restricted to the first few gateways.
         let gateways_max = self.service().clients.plan(sent).gateways;
@@ -194,6 +189,7 @@ impl World {
                 let slot = &self.slots[*node];
                 slot.node.is_some() && !slot.is_paused() && slot.gateway.is_some() == has_routers
             })
+            .filter(|node| !self.refuses_requests(*node))
             .collect();
         let service = self.serving();
         service
@@ -204,8 +200,7 @@ impl World {
         while !running.is_empty() {
             let node = running.swap_remove(self.service().balancer.index(running.len()));
             self.refresh_router(node);
-            let gateway = self.slots[node].gateway.as_ref();
-            if gateway.is_none_or(|gateway| !gateway.router.link().is_stale()) {
+            if self.is_ready(node) {
                 return Some(node);
             }
             fallback = Some(node);
@@ -224,17 +219,19 @@ impl World {
             return self.start_sessions(0);
         };
 
-        let node = self.pick_gateway(&sent);
+        // If no gateway is available, the request fails below, and is recorded under the first one.
+        let picked = self.pick_gateway(&sent);
+        let node = picked.unwrap_or(0);
         let service = self
             .service
             .as_mut()
             .expect("the plan should serve requests");
         service.sent += 1;
-        service.clients.served[sent.served].gateway = node.unwrap_or(0);
+        service.clients.served[sent.served].gateway = node;
         let request_id = service.sent;
         let clients = &service.clients;
 
-        let gateway = node.and_then(|node| self.slots[node].gateway.as_ref());
+        let gateway = picked.and_then(|node| self.slots[node].gateway.as_ref());
         let timeout_ms = clients.plan(&sent).timeout_ms;
         let mut job = sent.request.job(sent.served as u64, clients.block_tokens);
         if clients.plan(&sent).bypasses_cache {
@@ -254,9 +251,7 @@ impl World {
         });
         let is_rate_limited = matches!(submitted, Some(Err(_)));
         let exchange = submitted.and_then(Result::ok);
-        if let Some(node) = node
-            && exchange.is_some()
-        {
+        if exchange.is_some() {
             self.monitor_accepted(node, &sent);
         }
 
@@ -286,7 +281,7 @@ impl World {
         if let Some(timeout_ms) = timeout_ms {
             self.signal_at(now_us + timeout_ms * 1_000, Signal::Timeout { request_id });
         }
-        match node {
+        match picked {
             None => self.end_request(request_id, NO_WORKER),
             Some(_) => self.route(request_id),
         }
@@ -298,7 +293,7 @@ impl World {
             self.increment_counter("request-abandoned");
 
             let node = self.in_flight(request_id).node;
-            if let Some(gateway) = node.and_then(|node| self.slots[node].gateway.as_mut()) {
+            if let Some(gateway) = &mut self.slots[node].gateway {
                 gateway.keeps_pending_until_us = self.now_us + PENDING_AFTER_ABORT_US;
             }
             self.end_request(
@@ -377,22 +372,15 @@ impl World {
                 .ok_or(Failure::Unreachable)
                 .and_then(|worker| self.start_attempt(request_id, worker));
             let Err(failure) = sent else {
-                return self.flush_if_attached(node);
+                return self.flush_router(node);
             };
 
             let should_retry = self.may_retry(request_id, failure);
             self.audit_rejected(request_id, node, published);
-            self.flush_if_attached(node);
+            self.flush_router(node);
             if !should_retry {
                 return self.end_request(request_id, NO_WORKER);
             }
-        }
-    }
-
-    /// Flushes a request's router, unless its gateway has left the mesh.
-    fn flush_if_attached(&mut self, node: Option<usize>) {
-        if let Some(node) = node {
-            self.flush_router(node);
         }
     }
 
@@ -499,10 +487,9 @@ impl World {
         stage: Stage,
     ) -> Result<(), Failure> {
         let node = self.in_flight(request_id).node;
-        let gateway = self.gateway_of(request_id);
         self.check_destination(request_id, worker, stage);
 
-        let zone_delay_us = self.zone_delay_us(gateway, worker);
+        let zone_delay_us = self.zone_delay_us(node, worker);
         let delay_us = self.draw_worker_delay_us() + zone_delay_us;
         let is_dropped = self.path_fault(node, worker) == Some(PathFault::Dropped);
         let connection = Connection {
@@ -536,7 +523,7 @@ impl World {
         request.connection = Some(connection);
         request.stage = stage;
         let client = service.clients.plan(&request.sent);
-        let is_remote = service.zones.is_abroad(client, gateway, worker);
+        let is_remote = service.zones.is_abroad(client, node, worker);
         let served = &mut service.clients.served[request.sent.served];
         served.worker = Some(worker);
         served.is_remote = is_remote;
@@ -681,7 +668,7 @@ impl World {
             (Reply::Failed(worker, failure), _) => self.retry_or_end(request_id, worker, failure),
         }
 
-        self.flush_if_attached(node);
+        self.flush_router(node);
     }
 
     /// Returns whether a request's gateway cannot receive a reply now.
@@ -694,9 +681,7 @@ impl World {
 
         // A reply also queues behind earlier postponed ones, to keep a request's replies in order.
         fault == Some(PathFault::Dropped)
-            || request
-                .node
-                .is_some_and(|node| self.slots[node].is_paused())
+            || self.slots[request.node].is_paused()
             || service
                 .postponed
                 .iter()
@@ -734,7 +719,7 @@ impl World {
     fn count_request(&mut self, request_id: usize, outcome: AttemptOutcome) -> Option<()> {
         let service = self.service.as_ref()?;
         let request = service.in_flight.get(&request_id)?;
-        let gateway = self.slots[request.node?].gateway.as_mut()?;
+        let gateway = self.slots[request.node].gateway.as_mut()?;
         let exchange = request.exchange.as_ref()?;
         let clients = &service.clients;
         let served = &clients.served[request.sent.served];
@@ -841,7 +826,7 @@ impl World {
         for (pause_us, session) in service.clients.receive(&request.sent, is_retryable, now_us) {
             self.signal_at(now_us + round_trip_us + pause_us, Signal::Send { session });
         }
-        self.flush_if_attached(request.node);
+        self.flush_router(request.node);
     }
 
     /// Returns the IDs of the in-flight requests that match `predicate`.
@@ -854,12 +839,12 @@ impl World {
     }
 
     /// Returns the number of requests in flight at a gateway.
-    pub(super) fn requests_at(&self, node: usize) -> usize {
+    pub(in crate::world) fn requests_at(&self, node: usize) -> usize {
         let all = self
             .service
             .iter()
             .flat_map(|service| service.in_flight.values());
-        all.filter(|request| request.node == Some(node)).count()
+        all.filter(|request| request.node == node).count()
     }
 
     /// Breaks the connections to an engine that has stopped.
@@ -872,10 +857,10 @@ impl World {
         }
     }
 
-    /// Destroys a crashed gateway's router. Its requests fail and are cancelled on their engines.
+    /// Destroys a gateway's router. Its remaining requests fail and are cancelled on their engines.
     pub(in crate::world) fn kill_router(&mut self, node: usize) {
         self.slots[node].gateway = None;
-        for request_id in self.requests_where(|request| request.node == Some(node)) {
+        for request_id in self.requests_where(|request| request.node == node) {
             self.end_request(request_id, AttemptOutcome::Broken(Process::Gateway(node)));
         }
         if let Some(baseline) = self
@@ -884,21 +869,6 @@ impl World {
             .and_then(|service| service.baseline.as_mut())
         {
             baseline.forget(node);
-        }
-    }
-
-    /// Detaches a gateway's router during a graceful shutdown, so that it can finish its requests.
-    pub(in crate::world) fn drain_router(&mut self, node: usize) {
-        let Some(service) = &mut self.service else {
-            return;
-        };
-        let gateway = self.slots[node].gateway.take();
-        service
-            .draining_routers
-            .extend(gateway.map(super::Gateway::into_draining));
-
-        for request in service.in_flight.values_mut() {
-            request.node.take_if(|owner| *owner == node);
         }
     }
 }

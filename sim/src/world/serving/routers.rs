@@ -182,15 +182,6 @@ impl World {
                 self.service().is_idle() || now_us > self.plan.faults_ms * 1_000 + DRAIN_US_MAX;
         }
 
-        // Keep ticking the routers of gateways that shut down, for as long as a request still references them.
-        self.service()
-            .draining_routers
-            .retain(|draining| Arc::strong_count(&draining.router) > 1);
-        for draining in &self.serving().draining_routers {
-            let _ = draining.router.tick();
-            self.probe_while_draining(draining);
-        }
-
         // A baseline's replicas share state wherever the network is not partitioned.
         if let Some(baseline) = self
             .service
@@ -215,14 +206,7 @@ impl World {
         };
         self.refresh_router(node);
 
-        if let Some(mesh) = &self.slots[node].node
-            && tick.is_multiple_of(PEERS_TICKS)
-        {
-            let mut status = mesh.status(self.mono_time(node));
-            // The hash method is simulated by reporting that no peer was reached, which triggers the hashing fallback.
-            status.has_met_no_peer |= self.service().method == Method::Hash;
-            router.probes().record_peers(&status);
-        }
+        self.report_peers(node, tick.is_multiple_of(PEERS_TICKS));
         if tick.is_multiple_of(STATS_TICKS)
             && let Some(stats) = self.routing_stats(node)
         {
@@ -235,6 +219,33 @@ impl World {
         self.send_probes(node, &router);
         self.poll_pings(node, &router);
         self.flush_router(node);
+    }
+
+    /// Tells a router about its peers if an update is due. As in a real gateway, the router also gets an update when
+    /// its replica is first in sync, before it counts as having joined.
+    fn report_peers(&mut self, node: usize, is_due: bool) {
+        let now = self.mono_time(node);
+        let method = self.serving().method;
+        let slot = &mut self.slots[node];
+        let (Some(gateway), Some(mesh)) = (&mut slot.gateway, &slot.node) else {
+            return;
+        };
+
+        let joins_now = !gateway.has_joined && gateway.router.link().is_synced(mesh.phase());
+        if is_due || joins_now {
+            let mut status = mesh.status(now);
+            // The hash method is simulated by reporting that no peer was reached, which triggers the hashing fallback.
+            status.has_met_no_peer |= method == Method::Hash;
+            gateway.router.probes().record_peers(&status);
+        }
+        gateway.has_joined |= joins_now;
+    }
+
+    /// Returns whether a running gateway passes its readiness probe, leaving aside a shutdown. A gateway without a router
+    /// has nothing to wait for.
+    pub(in crate::world) fn is_ready(&self, node: usize) -> bool {
+        let gateway = self.slots[node].gateway.as_ref();
+        gateway.is_none_or(Gateway::is_ready)
     }
 }
 
