@@ -26,11 +26,15 @@ PUBLISHED_EXPERIMENTS = {
     "Chat, 61 sessions/s": (CHAT_SCENARIO, [], "87 to 88 % hits, variation 0.045"),
     "Chat, 90 sessions/s": (CHAT_SCENARIO, ["workload.sessions=90/s"], ""),
 }
-# These faults are added to the chat scenario.
+COLD_GATEWAY = 'fault=[{ restart = "gw-7", for = "30s" }]'
+# These faults are added to the chat scenario, and their rows cover only the time of the fault.
 PUBLISHED_FAULTS = {
-    "Chat, cold gateway": ('{ restart = "gw-7", for = "30s" }', "the fleet's hit rate at once"),
-    "Chat, rolling restart": ('{ restart = "gw-0..7" }', ""),
-    "Chat, partition": ('{ partition = "gw-0..3", for = "30s" }', "replicas differed on 24 to 33 of 120 workers"),
+    # Each gateway drains for up to 30 s, so the restart needs a longer run.
+    "Chat, during a rolling restart": (['fault=[{ restart = "gw-0..7" }]', "duration=330s"], ""),
+    "Chat, during a partition": (
+        ['fault=[{ partition = "gw-0..3", for = "30s" }]'],
+        "replicas differed on 24 to 33 of 120 workers",
+    ),
 }
 
 LOSS_PERCENTAGES = [0, 1, 5, 10]
@@ -170,16 +174,18 @@ def published(simulator):
         return [" / ".join(show(period[metric]) for period in periods) for metric, show in formats.items()]
 
     steady = {name: run(scenario, *settings) for name, (scenario, settings, _) in PUBLISHED_EXPERIMENTS.items()}
-    faulty = {name: run(CHAT_SCENARIO, f"fault=[{fault}]") for name, (fault, _) in PUBLISHED_FAULTS.items()}
-    faults = {name: [run.results["mean"]["faults"][0] for run in runs] for name, runs in faulty.items()}
+    cold = run(CHAT_SCENARIO, COLD_GATEWAY)
+    faulty = {name: run(CHAT_SCENARIO, *settings) for name, (settings, _) in PUBLISHED_FAULTS.items()}
+    faults = {name: [run.fault for run in runs] for name, runs in faulty.items()}
 
     rows = [[name, *cells(runs), PUBLISHED_EXPERIMENTS[name][-1]] for name, runs in steady.items()]
-    rows += [[name, *cells(runs), PUBLISHED_FAULTS[name][-1]] for name, runs in faulty.items()]
+    rows.append(["Chat, cold gateway", *cells(cold), "the fleet's hit rate at once"])
+    rows += [[name, *cells(periods), PUBLISHED_FAULTS[name][-1]] for name, periods in faults.items()]
     header = ["Experiment", "Follow-up hit rate", "Same worker", "Load variation", "Published for the index tier"]
 
-    cold_hit_rate = faults["Chat, cold gateway"][0]["restarted_cache_hit_rate"]
-    fleet_hit_rate = faulty["Chat, cold gateway"][0]["cache_hit_rate"]
-    converge_s = max(fault["converge_s"] for fault in faults["Chat, partition"])
+    cold_hit_rate = cold[0].fault["restarted_cache_hit_rate"]
+    fleet_hit_rate = cold[0]["cache_hit_rate"]
+    converge_s = max(fault["converge_s"] for fault in faults["Chat, during a partition"])
     text = (
         f"In its first 5 s, the cold gateway has a hit rate of {percent(cold_hit_rate)} over all turns, against the "
         f"fleet's {percent(fleet_hit_rate)}. After the partition, all replicas agree within {converge_s:.1f} s.\n"

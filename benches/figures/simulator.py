@@ -30,6 +30,12 @@ class Run:
         """Returns a metric of the whole run, as the mean over the seeds."""
         return self.results["mean"]["whole"][metric]
 
+    @property
+    def fault(self):
+        """The metrics for the time of the scenario's only fault."""
+        (fault,) = self.results["mean"]["faults"]
+        return fault
+
     def workload(self, name):
         return next(workload for workload in self.results["mean"]["workloads"] if workload["name"] == name)
 
