@@ -25,7 +25,7 @@ use crate::kernel::Random;
 
 /// Gateway counts to choose from uniformly. Repeated entries make small meshes more likely.
 const NODES: [usize; 13] = [2, 2, 3, 3, 3, 3, 5, 5, 5, 5, 9, 9, 17];
-/// Long runs exercise slow timers, such as the removal of unlisted workers after a minute.
+/// Long runs exercise slow timers, such as the removal of departed workers after a minute, and long partitions.
 const LONG_RUN_MS_MIN: u64 = 90_000;
 const LONG_RUN_MS_MAX: u64 = 240_000;
 
@@ -70,6 +70,7 @@ impl Plan {
         plan.draw_state_limits();
         plan.draw_feeds();
         plan.draw_partial_discovery();
+        plan.draw_long_cut();
         plan.draw_pending();
         plan.draw_serving_faults();
         plan.draw_scheduling_features();

@@ -41,6 +41,7 @@ impl World {
     pub(super) fn run_checks(&mut self, is_full: bool) {
         if is_full {
             self.check_boot_ids();
+            self.record_disputes();
             if self.options.checks == Checks::Full {
                 self.check_random_node();
             }

@@ -35,6 +35,7 @@ mod propagation;
 mod quiet;
 mod random_ops;
 mod recovery;
+mod removals;
 mod replication_counters;
 mod rules;
 mod serving;

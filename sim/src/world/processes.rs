@@ -16,6 +16,7 @@ use super::event::{Event, FollowUp};
 use super::links::CLOSE_US;
 use super::outcome::Checks;
 use super::slot::MachineSnapshot;
+use crate::check::invariants::i22_removals::WorkerList;
 use crate::check::invariants::{HighWater, PeerPending, ReadIndex};
 use crate::kernel::Random;
 use crate::scenario::Defect;
@@ -96,6 +97,7 @@ impl World {
         state.reported_clock = ClockState::Good;
         state.high_water = HighWater::default();
         state.sent = [(0, 0); 3];
+        state.worker_list = WorkerList::default();
         state.local_loads.clear();
         state.peer_loads.clear();
         state.local_pending.clear();
@@ -189,6 +191,7 @@ impl World {
 
         Some(Box::new(MachineSnapshot {
             mono: self.mono_time(slot),
+            worker_list: state.worker_list.clone(),
             local_loads: state.local_loads.clone(),
             peer_loads: state.peer_loads.clone(),
             local_pending: state.local_pending.clone(),
@@ -251,6 +254,7 @@ impl World {
         state.mono_zero_us = self.now_us.saturating_sub(copy.mono.us);
         state.reported_clock = copy.node.clock();
         state.high_water = HighWater::default();
+        state.worker_list = copy.worker_list;
         state.local_loads = copy.local_loads;
         state.peer_loads = copy.peer_loads;
         state.local_pending = copy.local_pending;

@@ -11,6 +11,7 @@ use covey_mesh::node::Node;
 use super::disks::Disk;
 use super::serving::Gateway;
 use super::shutdowns::Shutdown;
+use crate::check::invariants::i22_removals::WorkerList;
 use crate::check::invariants::{HighWater, LocalPending, PeerPending, ReadIndex, ReplicaSnapshot};
 use crate::kernel::Clock;
 
@@ -54,6 +55,7 @@ impl LogGrowth {
 pub(super) struct MachineSnapshot {
     pub(super) node: Node,
     pub(super) mono: MonoTime,
+    pub(super) worker_list: WorkerList,
     pub(super) local_loads: BTreeMap<WorkerId, Load>,
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
     pub(super) local_pending: LocalPending,
@@ -96,6 +98,8 @@ pub(super) struct Slot {
     /// Whether outgoing frames carry a wire version that peers cannot parse.
     pub(super) is_newer: bool,
     pub(super) high_water: HighWater,
+    /// The workers that the current process was told to list.
+    pub(super) worker_list: WorkerList,
     pub(super) local_loads: BTreeMap<WorkerId, Load>,
     /// Load registers of peers as the host received them.
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
@@ -138,6 +142,7 @@ impl Slot {
             blocked: BTreeSet::new(),
             is_newer: false,
             high_water: HighWater::default(),
+            worker_list: WorkerList::default(),
             local_loads: BTreeMap::new(),
             peer_loads: BTreeMap::new(),
             local_pending: LocalPending::new(),

@@ -24,6 +24,13 @@ impl World {
     pub(super) fn handle(&mut self, slot_index: usize, input: Input) {
         let mono = self.mono_time(slot_index);
         let wall = self.wall_time(slot_index);
+        if let Input::Local(event) = &input
+            && self.options.checks > Checks::Off
+            && self.slots[slot_index].active_node().is_some()
+        {
+            self.record_listing(slot_index, event);
+        }
+
         let slot = &mut self.slots[slot_index];
         let Some(node) = &mut slot.node else { return };
         if slot.paused_until_us.is_some() {
@@ -67,8 +74,9 @@ impl World {
         if let Some(propagation) = &mut self.propagation {
             propagation.observe_turn(slot_index, node, self.now_us);
         }
+        let mut removed = Vec::new();
         if self.options.checks > Checks::Off {
-            self.oracle.record_process(node, slot.process);
+            removed = self.oracle.record_process(node, slot.process);
         }
         if self.options.checks > Checks::Digests {
             let snapshot = invariants::ReplicaSnapshot::from_node(node);
@@ -79,6 +87,9 @@ impl World {
             }
         }
 
+        for worker in &removed {
+            self.check_removal(slot_index, worker);
+        }
         self.take_outputs(slot_index);
         self.set_timer(slot_index);
     }
@@ -280,7 +291,6 @@ impl World {
                 donor,
                 reason: RepairReason::Trimmed,
             } => self.extend_bound_for_slow_donor(*donor),
-            MeshEvent::RemovedAgain { worker } => self.removed_as_unlisted(slot_index, worker),
             MeshEvent::Malformed { .. } => {
                 self.report_violation(
                     "codec",

@@ -9,7 +9,6 @@ use std::ops::Range;
 
 use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
 use covey_mesh::input::{Input, Local, UNTRACKED};
-use covey_mesh::limits::UNLISTED_MS;
 use covey_router::probes::EngineProcess;
 
 use super::World;
@@ -39,6 +38,8 @@ pub(super) struct Engine {
     pub(super) is_down: bool,
     /// Whether the worker is currently missing from service discovery.
     pub(super) is_removed: bool,
+    /// Whether a gateway has ever been told to remove the worker.
+    pub(super) is_removal_ordered: bool,
     /// Whether the worker has ever flapped or been removed, which exempts it from incarnation checks.
     pub(super) is_disturbed: bool,
     /// How many times an operator forced a new incarnation.
@@ -58,6 +59,7 @@ impl Engine {
             flaps: false,
             is_down: false,
             is_removed: false,
+            is_removal_ordered: false,
             is_disturbed: false,
             forced_incarnations: 0,
             listed_by: u64::MAX,
@@ -185,27 +187,6 @@ impl World {
                 self.register_feed(slot, worker);
             }
         }
-    }
-
-    /// Handles a gateway removing a worker that nobody seems to list. The removal is legitimate if the gateway neither
-    /// lists the worker nor has a stable link to a peer that does (rule R5). In that case, the worker is exempted from
-    /// incarnation checks.
-    pub(super) fn removed_as_unlisted(&mut self, slot: usize, worker: &WorkerId) {
-        let Some(worker) = self.worker_ids.number(worker) else {
-            return;
-        };
-
-        let mut listing_gateways =
-            (0..self.slots.len()).filter(|gateway| self.lists(*gateway, worker));
-        if !listing_gateways.any(|other| other == slot || self.has_stable_link(slot, other)) {
-            self.engines[worker].is_disturbed = true;
-        }
-    }
-
-    /// Returns whether two gateways have been connected for at least [`UNLISTED_MS`].
-    fn has_stable_link(&self, one: usize, other: usize) -> bool {
-        let uptime_us = self.now_us - self.network.connected_us(one, other);
-        self.network.is_up(one, other) && uptime_us >= UNLISTED_MS * 1_000
     }
 
     pub(super) fn probe_all(&mut self, slot: usize) {

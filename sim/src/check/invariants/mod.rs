@@ -21,6 +21,7 @@ pub(crate) mod i19_local_faults;
 mod i1_equal_vectors_equal_state;
 mod i20_rejections;
 pub(crate) mod i21_zones;
+pub(crate) mod i22_removals;
 mod i2_bounds;
 mod i2_top_k;
 mod i3_prefix_closed;

@@ -122,21 +122,21 @@ impl Oracle {
     }
 
     /// Records the ops that `node` has written since the last call. `process` is 0, or the number that
-    /// [`Self::copy_process`] assigned to a clone.
+    /// [`Self::copy_process`] assigned to a clone. Returns the workers that these ops remove.
     ///
     /// # Panics
     /// Panics if the node trimmed an op from its log before the op was recorded.
-    pub fn record_process(&mut self, node: &Node, process: u32) {
+    pub fn record_process(&mut self, node: &Node, process: u32) -> Vec<WorkerId> {
         let replica_id = node.replica_id();
         let last_seq = node.vector().seq(replica_id);
         if last_seq == 0 {
-            return;
+            return Vec::new();
         }
 
         let log = self.logs.entry((replica_id, process)).or_default();
         let recorded_seq = log.last_seq();
         if last_seq <= recorded_seq {
-            return;
+            return Vec::new();
         }
 
         let new_ops = node.own_ops(recorded_seq + 1);
@@ -145,9 +145,15 @@ impl Oracle {
             last_seq - recorded_seq,
             "local ops should be recorded when they are written"
         );
+
+        let mut removed = Vec::new();
         for (seq, op) in new_ops {
+            if is_removal(&op) {
+                removed.push(op.worker().clone());
+            }
             self.record_op(replica_id, process, seq, op);
         }
+        removed
     }
 
     /// Adds an op to its worker's history and its writer's log, and notes whether it makes the worker uncertain.
@@ -155,8 +161,7 @@ impl Oracle {
         let worker = op.worker();
 
         // Once a tombstone is dropped, a late op recreates the worker. The state then depends on the delivery order.
-        let is_removal = matches!(&op, Op::Worker(update) if update.incarnation.is_removed());
-        if is_removal && self.cuts_tombstones {
+        if is_removal(&op) && self.cuts_tombstones {
             self.is_inexact = true;
             self.removed.insert(worker.clone());
             self.uncertain.insert(worker.clone());
@@ -362,6 +367,10 @@ impl Oracle {
         }
         (incarnations, coverage)
     }
+}
+
+fn is_removal(op: &Op) -> bool {
+    matches!(op, Op::Worker(update) if update.incarnation.is_removed())
 }
 
 /// Tracks which replica ID expires each worker's idle blocks.

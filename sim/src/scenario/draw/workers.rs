@@ -5,8 +5,9 @@
 
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
+use super::LONG_RUN_MS_MIN;
 use crate::kernel::Random;
-use crate::scenario::{CachePlan, Fault, FeedPlan, Plan};
+use crate::scenario::{CachePlan, Cut, Fault, FeedPlan, Plan};
 use covey_engine::Group;
 
 /// Larger or longer runs get no KV events, because they would take too long to simulate.
@@ -104,6 +105,35 @@ impl Plan {
                 },
             );
         }
+    }
+
+    /// Cuts most long runs in two for up to four minutes, and gives the two sides different worker lists.
+    pub(super) fn draw_long_cut(&mut self) {
+        if self.faults_ms < LONG_RUN_MS_MIN {
+            return;
+        }
+        let Some(mut random) = self.enable_with_chance("long cut", 0.7) else {
+            return;
+        };
+
+        let all = (1 << self.nodes) - 1;
+        let side = random.between(1, all - 1);
+        let at_ms = random.between(2_000, self.faults_ms / 6);
+
+        for worker in 0..self.workers {
+            // A list either differs from the start, or changes shortly before or during the cut.
+            let listed_ms = if random.chance(0.7) {
+                0
+            } else {
+                random.below(2 * at_ms)
+            };
+            let nodes = [side, all ^ side, all][random.index(3)];
+            self.schedule(listed_ms, Fault::ListedBy { worker, nodes });
+        }
+
+        let cut = Cut::Split { side };
+        let for_ms = self.faults_ms - at_ms - random.below(5_000);
+        self.schedule(at_ms, Fault::Cut { cut, for_ms });
     }
 
     /// Draws how many in-flight prompt hashes a gateway announces per worker. Some plans exceed the mesh's limit.

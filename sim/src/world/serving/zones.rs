@@ -231,6 +231,13 @@ impl World {
             .is_none_or(|service| service.zones.lists(node, worker))
     }
 
+    /// Returns whether a gateway's settings place a worker in another zone.
+    pub(in crate::world) fn is_remote(&self, node: usize, worker: usize) -> bool {
+        self.service
+            .as_ref()
+            .is_some_and(|service| service.zones.is_remote(node, worker))
+    }
+
     /// Returns the one-way delay between a gateway and a worker's zone.
     pub(in crate::world) fn zone_delay_us(&self, node: usize, worker: usize) -> u64 {
         self.service

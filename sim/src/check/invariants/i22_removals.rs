@@ -1,0 +1,126 @@
+//! I22: a fault of the mesh never removes a worker that a running gateway lists.
+//!
+//! A removal discards the worker's coverage and drain, and raises its incarnation. Every removal that a gateway writes
+//! is compared with the worker lists that the gateways were really given. The check of I5 rejects all other
+//! incarnations that neither an engine nor an operator caused.
+
+use std::collections::BTreeMap;
+
+use covey_crdt::id::WorkerId;
+
+use super::Violation;
+
+/// Two gateways that have been linked for this long must know each other's worker lists.
+pub(crate) const LEARN_US: u64 = 10_000_000;
+/// I22 does not apply to a replica with this many workers, which has to make room for new ones.
+const CROWDED_WORKERS: u64 = 3_584;
+
+/// A gateway's index, and the time since which the gateway has listed a worker.
+pub(crate) type Lister = (usize, u64);
+
+/// The worker list of one gateway process, and what has been taken off it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WorkerList {
+    /// When each listed worker was added.
+    pub(crate) listed: BTreeMap<WorkerId, u64>,
+    /// The workers in the gateway's own zone that it has stopped listing.
+    pub(crate) dropped: BTreeMap<WorkerId, Dropped>,
+}
+
+/// A gateway's first-hand evidence that a worker has left.
+#[derive(Clone, Debug)]
+pub(crate) struct Dropped {
+    pub(crate) at_us: u64,
+    /// The peers that were in touch with the gateway afterwards, and still listed the worker.
+    pub(crate) disputed_by: Vec<Lister>,
+}
+
+impl WorkerList {
+    pub(crate) fn add(&mut self, worker: &WorkerId, now_us: u64) {
+        if !self.listed.contains_key(worker) {
+            self.listed.insert(worker.clone(), now_us);
+            self.dropped.remove(worker);
+        }
+    }
+
+    /// Takes a worker off the list. Only a worker in the gateway's own zone leaves evidence.
+    pub(crate) fn remove(&mut self, worker: &WorkerId, is_local: bool, now_us: u64) {
+        if self.listed.remove(worker).is_some() && is_local {
+            let dropped = Dropped {
+                at_us: now_us,
+                disputed_by: Vec::new(),
+            };
+            self.dropped.insert(worker.clone(), dropped);
+        }
+    }
+}
+
+/// The circumstances in which a gateway removed a worker without an operator's command.
+pub(crate) struct Removal<'a> {
+    pub(crate) gateway: usize,
+    pub(crate) worker: &'a WorkerId,
+    /// The gateway's evidence, if it has any.
+    pub(crate) dropped: Option<&'a Dropped>,
+    /// The running gateways that list the worker.
+    pub(crate) listers: Vec<Lister>,
+    /// The number of workers that remain in the gateway's replica.
+    pub(crate) remaining_workers: u64,
+}
+
+impl Removal<'_> {
+    /// Reports a gateway that lists the worker, unless the remover has evidence that this gateway never disputed.
+    pub(crate) fn check(&self) -> Option<Violation> {
+        if self.remaining_workers >= CROWDED_WORKERS {
+            return None;
+        }
+
+        let (lister, _) = self.listers.iter().find(|lister| {
+            self.dropped
+                .is_none_or(|dropped| dropped.disputed_by.contains(lister))
+        })?;
+        let message = format!(
+            "gw-{} removed {}, although gw-{lister} lists it",
+            self.gateway, self.worker
+        );
+        Some(Violation::new("I22", message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::invariants::fixture::worker;
+
+    fn is_violation(list: &WorkerList, listers: &[Lister]) -> bool {
+        let removal = Removal {
+            gateway: 0,
+            worker: &worker(0),
+            dropped: list.dropped.get(&worker(0)),
+            listers: listers.to_vec(),
+            remaining_workers: 7,
+        };
+        removal.check().is_some()
+    }
+
+    #[test]
+    fn removing_a_listed_worker_needs_undisputed_evidence_from_its_own_zone() {
+        let peer = (1, 0);
+        let mut list = WorkerList::default();
+        assert!(!is_violation(&list, &[]));
+
+        list.remove(&worker(0), true, 1);
+        assert!(is_violation(&list, &[peer]), "it was never listed");
+
+        list.add(&worker(0), 2);
+        list.remove(&worker(0), false, 3);
+        assert!(is_violation(&list, &[peer]), "it is in another zone");
+
+        list.add(&worker(0), 4);
+        list.remove(&worker(0), true, 5);
+        assert!(!is_violation(&list, &[peer]));
+
+        let dropped = list.dropped.get_mut(&worker(0)).expect("evidence");
+        dropped.disputed_by.push(peer);
+        assert!(is_violation(&list, &[peer]));
+    }
+}
