@@ -18,6 +18,14 @@ pub(super) struct Disk {
     in_progress: Option<(Save, Vec<Vec<u8>>)>,
 }
 
+impl Disk {
+    /// Ends the save in progress, which lives in the memory of the process that started it. A process that is resumed
+    /// from an older snapshot must not finish that save, or the file would count ops that its later sections lack.
+    pub(super) fn abandon_save(&mut self) {
+        self.in_progress = None;
+    }
+}
+
 impl World {
     /// Schedules a gateway's first save. Saves are staggered evenly across gateways.
     pub(super) fn schedule_saves(&mut self, node: usize) {
@@ -42,7 +50,7 @@ impl World {
 
     /// Saves the whole replica at a graceful shutdown.
     pub(super) fn save_at_shutdown(&mut self, node: usize) {
-        self.slots[node].disk.in_progress = None;
+        self.slots[node].disk.abandon_save();
         while self.plan.saves.is_some() && self.save_section(node) {}
     }
 
@@ -82,7 +90,6 @@ impl World {
             .is_some_and(|saves| !crate::scenario::has_node(saves.lost_disks, slot_index));
 
         let slot = &mut self.slots[slot_index];
-        slot.disk.in_progress = None;
         let Some(node) = &mut slot.node else { return };
         if !keeps_disk || slot.disk.file.is_empty() {
             return;

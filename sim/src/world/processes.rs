@@ -51,6 +51,7 @@ impl World {
 
         let state = &mut self.slots[slot];
         state.node = None;
+        state.disk.abandon_save();
         state.timer_us = None;
         state.paused_until_us = None;
         state.postponed.clear();
