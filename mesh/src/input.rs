@@ -122,8 +122,8 @@ pub enum Local {
     },
     /// A worker was added to or removed from the gateway's worker list, by configuration or service discovery.
     ///
-    /// A worker that no live gateway lists for a minute is removed from the mesh (R5). A gateway can only own the feeds
-    /// of workers that it lists.
+    /// If the gateway stops listing a worker that is not [remote](Self::Remote), it removes the worker from the mesh
+    /// once no linked peer has listed it for a minute (R5). A gateway can only own the feeds of workers that it lists.
     Listed {
         /// The worker.
         worker: WorkerId,
@@ -138,7 +138,7 @@ pub enum Local {
         /// Whether the worker is now in another zone.
         is_remote: bool,
     },
-    /// An operator or service discovery removed a worker.
+    /// An operator removed a worker.
     Removed {
         /// The worker.
         worker: WorkerId,

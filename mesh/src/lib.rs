@@ -61,6 +61,7 @@ mod phase;
 mod registers;
 mod repair;
 pub mod settings;
+mod unlisted;
 pub mod version_vector;
 mod wire;
 mod workers;

@@ -151,10 +151,13 @@ pub const STUCK_MS: u64 = 5_000;
 pub const FLAPS_MAX: usize = 4;
 /// The sliding window for [`FLAPS_MAX`].
 pub const FLAP_WINDOW_MS: u64 = 60_000;
-/// A worker is removed once no live gateway has listed it for this long (R5).
+/// A worker is never removed until nobody has listed it for this long, except by an operator (R5).
 pub const UNLISTED_MS: u64 = 60_000;
-/// Replaces [`UNLISTED_MS`] for a worker that was restored from disk and has not responded to a probe yet.
-pub(crate) const RESTORED_UNLISTED_MS: u64 = 3_600_000;
+/// A replica with more workers than this removes those that have been unlisted longest (R5).
+///
+/// Gateways stop adding workers at half of [`WORKERS_MAX`], and this leaves room for a deployment below that. The limit
+/// counts listed workers too, so that a partition never exceeds it, however many workers are cut off.
+pub const WORKERS_KEPT: usize = WORKERS_MAX / 2 - 512;
 /// Maximum number of load registers in a frame.
 pub(crate) const LOADS_PER_FRAME: usize = 192;
 /// Maximum number of named registers per gateway.

@@ -32,6 +32,9 @@ const READS_EVENTS_BIT: u64 = 0b010;
 const REMOTE_BIT: u64 = 0b100;
 const BITS_PER_COLUMN: usize = 3;
 const COLUMNS_PER_WORD: usize = u64::BITS as usize / BITS_PER_COLUMN;
+/// [`LISTED_BIT`] in every column of a word. Each octal digit is one column.
+const ALL_LISTED_BITS: u64 = 0o111_111_111_111_111_111_111;
+const _: () = assert!(BITS_PER_COLUMN == 3);
 
 /// One row of the matrix: every peer's listing for one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,6 +67,10 @@ impl ListingBits {
         }
     }
 
+    fn is_listed(&self) -> bool {
+        self.0.iter().any(|word| word & ALL_LISTED_BITS != 0)
+    }
+
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -92,6 +99,11 @@ impl Listings {
             (Some(row), Some(column)) => row.get(column.index),
             _ => Listing::default(),
         }
+    }
+
+    /// Returns whether any peer lists a worker.
+    pub(crate) fn is_listed(&self, worker: &WorkerId) -> bool {
+        self.rows.get(worker).is_some_and(ListingBits::is_listed)
     }
 
     /// Stores listings from a linked peer. New workers are ignored once the peer has reached its limit.

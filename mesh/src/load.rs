@@ -2,8 +2,8 @@
 //!
 //! A *load register* holds the work that one gateway has outstanding on one worker. Only that gateway writes it, and it
 //! is sent to peers only when it changes. The register also says whether the gateway *lists* the worker (has it in its
-//! worker list) and can read its KV events. Listings determine who can own the worker's event feed, and let the mesh
-//! remove workers that nobody lists (R5).
+//! worker list) and can read its KV events. Listings determine who can own the worker's event feed, and keep a worker from
+//! being removed as [unlisted](crate::unlisted).
 //!
 //! A peer's soft state only counts while the peer is *live*, meaning that the failure detector does not suspect it. The
 //! state is withdrawn from the host when the peer is suspected, and restored if the peer recovers. This also applies to
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 use covey_crdt::mutant;
+use covey_crdt::replica::Replica;
 use covey_crdt::table::Table;
 
 use crate::context::Context;
@@ -392,12 +393,16 @@ impl Loads {
         loads.map(|(worker, load)| (worker, *load)).collect()
     }
 
-    /// Returns whether this gateway or any of `peers` lists a worker.
-    pub(crate) fn is_listed(&self, worker: &WorkerId, peers: &[ReplicaId]) -> bool {
-        self.local.is_listed(worker)
-            || peers
-                .iter()
-                .any(|peer| self.listings.get(worker, *peer).is_listed)
+    /// Returns whether this gateway or any linked peer lists a worker. A suspected peer counts too, because the failure
+    /// detector can be wrong.
+    pub(crate) fn is_listed(&self, worker: &WorkerId) -> bool {
+        self.local.is_listed(worker) || self.listings.is_listed(worker)
+    }
+
+    /// Returns the workers in a replica that are not [listed](Self::is_listed).
+    pub(crate) fn unlisted<'a>(&self, replica: &'a Replica) -> impl Iterator<Item = &'a WorkerId> {
+        let workers = replica.records().map(|(worker, _)| worker);
+        workers.filter(|worker| !self.is_listed(worker))
     }
 
     /// Returns a peer's relationship to a worker.

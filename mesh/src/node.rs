@@ -61,6 +61,7 @@ use crate::output::{NewReplicaId, Output};
 use crate::pace::{Advertised, Pace};
 use crate::phase::Phase;
 use crate::repair::Repair;
+use crate::unlisted::Unlisted;
 use crate::version_vector::{VersionVector, decode_positions, encode_positions};
 use crate::wire::{
     ContentReply, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, PullEnd,
@@ -91,6 +92,8 @@ pub struct Node {
     pub(crate) loads: Loads,
     /// Converts local events about workers into ops.
     pub(crate) workers: Workers,
+    /// Removes the workers that are gone.
+    unlisted: Unlisted,
     /// The summaries that gateways send each other for dashboards.
     pub(crate) observer: Observer,
     /// Slows periodic work down to a heartbeat while the node is idle.
@@ -120,6 +123,7 @@ impl Node {
             events: Events::default(),
             loads: Loads::default(),
             workers: Workers::default(),
+            unlisted: Unlisted::default(),
             observer: Observer::default(),
             pace: Pace::default(),
             next_maintenance_at: now.plus_ms(MAINTENANCE_MS),
@@ -354,6 +358,11 @@ impl Node {
                 }
             }
             Local::Listed { worker, is_listed } => {
+                let before = loads.local.listing(&worker);
+                if before.is_listed && !before.is_remote && !is_listed {
+                    self.unlisted
+                        .record_departure(ctx.now, &logs.replica, &worker);
+                }
                 loads.local.set_listed(worker, is_listed);
             }
             Local::Remote { worker, is_remote } => {
@@ -511,6 +520,11 @@ impl Node {
             self.loads.withdraw_peer(&mut self.ctx, replica_id);
         }
 
+        if let Some(exchange) = peer.last_exchange {
+            self.unlisted
+                .on_link_down(&self.loads, replica_id, exchange.received_at);
+        }
+
         self.loads.forget_peer(replica_id);
         self.clock.forget_peer(replica_id);
         self.repair.on_link_down(&mut self.ctx, replica_id);
@@ -585,11 +599,16 @@ impl Node {
         let may_expire = is_ready
             && self.repair.phase() == Phase::Clean
             && self.clock.state() == ClockState::Good;
+        if may_expire {
+            self.unlisted
+                .remove_departed(ctx, logs, &self.loads, &mut self.workers);
+        }
         if may_expire && self.next_expiry_at <= ctx.now {
             self.next_expiry_at = ctx.now.plus_ms(EXPIRY_PERIOD_MS);
             expire_idle(ctx, logs, members, &self.config);
-            self.workers
-                .remove_unlisted(ctx, logs, members, &self.loads, &self.config);
+            let ttl_ms = self.config.placement_ttl_ms;
+            self.unlisted
+                .collect(ctx, logs, &self.loads, &mut self.workers, ttl_ms);
             self.workers.trim(ctx.now);
             self.observer.trim(ctx.now, members.accepted());
         }
@@ -619,8 +638,14 @@ impl Node {
         let summary = self.summary(now);
         let heartbeat = self.pace.heartbeat(now);
         let peers = self.members.accepted();
-        self.observer
-            .send(&mut self.ctx, &self.logs, summary, &peers, heartbeat);
+        self.observer.send(
+            &mut self.ctx,
+            &self.logs,
+            &self.loads,
+            summary,
+            &peers,
+            heartbeat,
+        );
     }
 
     /// Ends a turn: publishes deferred ops, passes replica changes to the host, and reports any phase change.

@@ -10,8 +10,8 @@
 //! rule e), and dropped while its clock is ahead (clock rule a). Neither case delays a request.
 //!
 //! Only the newest 4,096 tombstones are kept (R5), so an old op or replica can resurrect a removed worker. Replicas
-//! with equal version vectors may then differ until the next repair session. [`Workers::remove_unlisted`] removes such
-//! workers again.
+//! with equal version vectors may then differ until the next repair session. Such a worker is then treated like any
+//! other [unlisted](crate::unlisted) one.
 //!
 //! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
@@ -27,13 +27,10 @@ use covey_crdt::op::{Op, Touch, WorkerUpdate};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
-use crate::events::{is_owner, raise_watermark};
+use crate::events::raise_watermark;
 use crate::input::{Local, MonoTime, counted_restarts};
-use crate::limits::{FLAP_WINDOW_MS, FLAPS_MAX, RESTORED_UNLISTED_MS, UNLISTED_MS, WAITING_MAX};
-use crate::load::Loads;
+use crate::limits::{FLAP_WINDOW_MS, FLAPS_MAX, WAITING_MAX};
 use crate::log::Logs;
-use crate::members::Members;
-use crate::node_config::NodeConfig;
 use crate::observe::mesh_event::{DropReason, MeshEvent};
 
 /// The state needed to convert local events into ops.
@@ -43,8 +40,6 @@ pub(crate) struct Workers {
     waiting: VecDeque<Local>,
     /// When each worker's boot ID recently changed, for flap detection.
     boot_id_changes: BTreeMap<WorkerId, VecDeque<MonoTime>>,
-    /// When each worker was first found missing from every live gateway's worker list.
-    unlisted_since: BTreeMap<WorkerId, MonoTime>,
     /// Incarnations that were restored from disk, kept until the worker's first probe.
     restored: BTreeMap<WorkerId, Incarnation>,
     /// Whether the gateway has announced its shutdown and stopped publishing ops.
@@ -224,48 +219,8 @@ impl Workers {
         }
     }
 
-    /// Removes workers that have been missing from every live gateway's worker list for too long (R5).
-    ///
-    /// Only the gateway that owns a worker by rendezvous hashing publishes the removal.
-    pub(crate) fn remove_unlisted(
-        &mut self,
-        ctx: &mut Context,
-        logs: &mut Logs,
-        members: &Members,
-        loads: &Loads,
-        config: &NodeConfig,
-    ) {
-        let live_peers = members.live();
-        let workers = logs.replica.records().map(|(worker, _)| worker);
-        let unlisted: Vec<WorkerId> = workers
-            .filter(|worker| !loads.is_listed(worker, &live_peers))
-            .cloned()
-            .collect();
-
-        // Stop the timer for workers that are listed again or gone. The replica returns its workers in sorted order.
-        self.unlisted_since
-            .retain(|worker, _| unlisted.binary_search(worker).is_ok());
-
-        for worker in unlisted {
-            let unlisted_since = *self.unlisted_since.entry(worker.clone()).or_insert(ctx.now);
-
-            // Restored workers get more time, because service discovery can be down for a while after a full cluster
-            // restart.
-            let grace_ms = if self.restored.contains_key(&worker) {
-                RESTORED_UNLISTED_MS
-            } else {
-                UNLISTED_MS
-            };
-
-            if ctx.now.since_ms(unlisted_since) >= grace_ms && is_owner(config, members, &worker) {
-                self.remove(ctx, logs, worker.clone());
-                ctx.record_event(MeshEvent::RemovedAgain { worker });
-            }
-        }
-    }
-
     /// Removes a worker, unless it is unknown or already removed.
-    fn remove(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
+    pub(crate) fn remove(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId) {
         if active_record(logs, &worker).is_some() {
             self.raise_incarnation(ctx, logs, worker, BootId::removed(), None, None);
         }
@@ -348,7 +303,12 @@ fn active_record<'a>(logs: &'a Logs, worker: &WorkerId) -> Option<&'a WorkerReco
 }
 
 /// Replaces a worker's labels for its current incarnation.
-fn publish_labels(ctx: &mut Context, logs: &mut Logs, worker: WorkerId, labels: Vec<Arc<str>>) {
+pub(crate) fn publish_labels(
+    ctx: &mut Context,
+    logs: &mut Logs,
+    worker: WorkerId,
+    labels: Vec<Arc<str>>,
+) {
     let Some(record) = active_record(logs, &worker) else {
         return report_dropped(ctx, DropReason::UnknownWorker);
     };

@@ -139,7 +139,8 @@ impl Router {
             self.dispatcher.record_new_workers();
         }
 
-        // The mesh removes a worker that no gateway has listed for a minute.
+        // The mesh removes a worker that its own zone has stopped listing. It must therefore hear that a worker is
+        // unlisted before it hears that the worker is no longer remote.
         let announce = |worker: &Worker, is_listed| {
             self.link.submit(Local::Listed {
                 worker: worker.id().clone(),

@@ -287,7 +287,10 @@ fn outcomes_describe_the_selected_worker() {
 fn workers_of_other_gateways_are_not_selected() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     // A worker of another gateway has a record and coverage, but no address here.
-    rig.probe("far", "boot");
+    rig.add_workers(&["far"]);
+    let mut config = Config::clone(&rig.router.config());
+    config.workers.pop();
+    rig.router.configure(config).expect("valid settings");
     let incarnation = rig.router.link().incarnation(&id("far"));
     let (keyspace, chain) = (keyspace(16), Arc::clone(key(&prompt(1)).chain()));
     let place = Local::Place {
@@ -422,6 +425,17 @@ fn unlisted_workers_are_reported_and_not_used() {
         "{submitted:?}"
     );
     assert!(rig.router.route(&hashed(&key(&prompt(1)))).is_err());
+}
+
+/// Hazard: the mesh takes the probe to mean that the worker is listed again, and never removes it.
+#[test]
+fn a_probe_that_ends_after_its_worker_was_unlisted_is_not_published() {
+    let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
+    let before = rig.router.link().incarnation(&id("a"));
+    rig.router.configure(config(&[])).expect("valid settings");
+
+    rig.probe("a", "restarted");
+    assert_eq!(rig.router.link().incarnation(&id("a")), before);
 }
 
 #[test]

@@ -134,8 +134,9 @@ impl Member {
     /// Replaces the host's workers. Workers that stay keep their state, and new ones start out healthy.
     ///
     /// All gateways must use the same ID for a worker. The URL can be empty or have any scheme. A worker without
-    /// [`WorkerSpec::models`] serves [`Config::models`], or else any model. The mesh discards a worker's coverage once no
-    /// gateway has listed it for a minute. A worker without a [`WorkerSpec::zone`] counts as local in every zone.
+    /// [`WorkerSpec::models`] serves [`Config::models`], or else any model. The mesh discards a worker's coverage a
+    /// minute after the gateways in its zone have stopped listing it, unless another gateway still does.
+    /// A worker without a [`WorkerSpec::zone`] counts as local in every zone.
     ///
     /// # Errors
     /// [`InvalidConfig`] if two workers have the same ID. Nothing has changed then.

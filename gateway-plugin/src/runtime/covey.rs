@@ -95,6 +95,12 @@ impl Covey {
         self.registry.add(worker)
     }
 
+    /// Returns whether a worker was added at runtime, through any gateway.
+    #[must_use]
+    pub fn is_added(&self, worker: &WorkerId) -> bool {
+        self.registry.is_added(worker)
+    }
+
     /// Returns the workers that were added through other gateways but lie outside [`Config::allowed_networks`].
     #[must_use]
     pub fn refused_workers(&self) -> Vec<WorkerSpec> {

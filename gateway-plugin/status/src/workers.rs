@@ -170,7 +170,8 @@ pub(super) fn rows(
     }
 }
 
-/// Returns a candidate for every worker that the local router or any gateway's report knows.
+/// Returns a candidate for every worker that the local router or any gateway's report knows, unless no
+/// reachable gateway lists or uses it.
 fn candidates<'a>(
     view: &'a MeshView,
     gateways: &[GatewayView],
@@ -189,6 +190,12 @@ fn candidates<'a>(
         let Ok(id) = WorkerId::new(reports.name, reports.rank) else {
             continue;
         };
+        // The replica keeps workers that may only be cut off (I22), but they are not part of the visible fleet.
+        if view.unlisted.contains(&id) && !local.contains_key(&id) && !view.loads.contains_key(&id)
+        {
+            continue;
+        }
+
         let row = ListedWorker {
             view: merged_view(&id, local.get(&id), view),
             feed: feeds::feed(&reports, gateways, silent_ms),

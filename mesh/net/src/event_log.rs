@@ -120,7 +120,7 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         MeshEvent::BootIdFlaps { worker } => Warn.line(format!(
                 "worker {worker} appears to restart constantly, so its restarts are ignored: do two engines share its URL?"
             )),
-        MeshEvent::RemovedAgain { worker } => Info.line(format!("removed worker {worker} again: no gateway lists it")),
+        MeshEvent::UnlistedRemoved { worker } => Info.line(format!("removed worker {worker}: no gateway lists it any more")),
         MeshEvent::Generation { worker } => Info.line(format!("started a new generation of KV events for worker {worker}")),
         MeshEvent::FeedConflict { worker, peer } => Error.line(format!(
                 "replica {peer} has a different state for the same event of worker {worker}: please report this"

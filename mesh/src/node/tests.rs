@@ -27,6 +27,7 @@ mod roles;
 mod saved_state;
 mod summaries;
 mod transfers;
+mod unlisted;
 mod vectors;
 mod workers;
 

@@ -20,6 +20,7 @@ use crate::limits::{
     FEED_ROW_TTL_MS, MAINTENANCE_MS, SEQ_MAX, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX,
     SUMMARY_FEEDS, SUMMARY_MS, SUMMARY_WORKERS,
 };
+use crate::load::Loads;
 use crate::log::Logs;
 use crate::observe::directory::Directory;
 use crate::observe::rows::Rows;
@@ -144,6 +145,7 @@ impl Observer {
         &mut self,
         ctx: &mut Context,
         logs: &Logs,
+        loads: &Loads,
         mut summary: Summary,
         peers: &[ReplicaId],
         heartbeat: Option<MonoTime>,
@@ -158,7 +160,7 @@ impl Observer {
         }
 
         if ctx.now.since_ms(self.workers_changed_at) <= RESEND_ROUNDS * round_ms(&summary) {
-            summary.workers = self.next_worker_rows(logs);
+            summary.workers = self.next_worker_rows(logs, loads);
         }
 
         let feeds = std::mem::take(&mut summary.feeds);
@@ -224,10 +226,14 @@ impl Observer {
             .collect()
     }
 
-    /// Returns rows for the next [`SUMMARY_WORKERS`] workers in round-robin order.
-    fn next_worker_rows(&mut self, logs: &Logs) -> Vec<WorkerSummary> {
+    /// Returns rows for the next [`SUMMARY_WORKERS`] workers in round-robin order. Workers that nobody lists are not
+    /// displayed, and would only delay the others' rows.
+    fn next_worker_rows(&mut self, logs: &Logs, loads: &Loads) -> Vec<WorkerSummary> {
         let cursor = self.last_worker.take();
-        let workers_after = |after| logs.replica.workers_after(after).map(|(worker, ..)| worker);
+        let workers_after = |after| {
+            let workers = logs.replica.workers_after(after).map(|(worker, ..)| worker);
+            workers.filter(|worker| loads.is_listed(worker))
+        };
         let mut workers: Vec<WorkerId> = workers_after(cursor.as_ref())
             .take(SUMMARY_WORKERS)
             .cloned()

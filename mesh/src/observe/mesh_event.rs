@@ -163,8 +163,8 @@ pub enum MeshEvent {
         /// The worker.
         worker: WorkerId,
     },
-    /// A removed worker reappeared although no gateway lists it, and was removed again (R5).
-    RemovedAgain {
+    /// A worker that no linked gateway lists was removed, because it has left its zone or the replica is crowded (R5).
+    UnlistedRemoved {
         /// The worker.
         worker: WorkerId,
     },

@@ -284,6 +284,7 @@ impl Components<'_> {
             gateways,
             loads: self.loads.total(&self.members.live()),
             capacities: capacities.collect(),
+            unlisted: self.loads.unlisted(&self.logs.replica).cloned().collect(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! Replication does not depend on summaries. An unknown value is always `None`, never a default (I12). See the [crate
 //! documentation](crate) for terms such as op, feed and exchange.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, is_name};
@@ -405,6 +405,8 @@ pub struct MeshView {
     pub loads: BTreeMap<WorkerId, Load>,
     /// Replicated capacity per worker in tokens.
     pub capacities: BTreeMap<WorkerId, Option<u64>>,
+    /// The workers in the replica that neither this gateway nor a linked peer lists. They may be gone, or cut off.
+    pub unlisted: BTreeSet<WorkerId>,
 }
 
 /// Returns whether all numbers are small enough to sum without overflow.

@@ -85,7 +85,7 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Dirty => "dirty",
         MeshEvent::Clock { .. } => "clock",
         MeshEvent::BootIdFlaps { .. } => "boot-id-flaps",
-        MeshEvent::RemovedAgain { .. } => "removed-again",
+        MeshEvent::UnlistedRemoved { .. } => "unlisted-removed",
         MeshEvent::FeedApplied { .. } => "feed-applied",
         MeshEvent::FeedOpDropped => "feed-op-dropped",
         MeshEvent::Generation { .. } => "generation",
@@ -159,7 +159,7 @@ const REQUIRED: &str = "
     dropped-incarnation dropped-unknown-worker expiry-moved degrade flap frame-delayed generation-outrun generation-raised
     hash-collision heal held-for-clock inexact joined joint-start left-clock left-cut left-dead left-slow link-lost
     link-replaced link-timeout membership-wrong new-replica-id-below-watermark new-replica-id-clock-stepped new-replica-id-cloned
-    new-replica-id-restored newer-version paused pulled queue-overflow removed-again repair-aborted-future repair-aborted-link
+    new-replica-id-restored newer-version paused pulled queue-overflow unlisted-removed repair-aborted-future repair-aborted-link
     repair-bootstrap repair-deferred repair-done repair-periodic repair-trimmed restored rolling-restart same-name stagger
     targets-dropped boot-id-flaps boot-id-repeated tombstone-cut vector-cut worker-removed worker-replaced worker-returned
     writable content-requested repair-unresolved pending-burst partial-list hit-limited-by-lane hit-in-two-tiers

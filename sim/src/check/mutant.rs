@@ -98,6 +98,11 @@ pub const MUTANTS: &[Mutant] = &[
         description: "R5 off: tombstones of removed workers are never cut",
     },
     Mutant {
+        name: "silence-removes-workers",
+        seed: Some(0),
+        description: "I22: a worker is removed once no reachable gateway has listed it for a minute",
+    },
+    Mutant {
         name: "raised-continues",
         seed: None,
         description: "R11 off: a subscriber does not start a generation after the incarnation was raised by force",

@@ -90,6 +90,11 @@ impl Plan {
         seed % 6 == 5
     }
 
+    /// Returns whether a seed has a partition of minutes, provided that its mesh is small and has no clients.
+    fn has_long_cut(seed: u64) -> bool {
+        Random::new(seed, "has long cut").chance(0.15)
+    }
+
     /// Draws the fleet size, the run length and the generated load, without any faults.
     fn draw_fleet(seed: u64) -> Self {
         let mut random = Random::new(seed, "size");
@@ -103,7 +108,7 @@ impl Plan {
         // Long runs and large meshes get a lower operation rate, which keeps them cheap to simulate.
         let mut faults_ms = random.between(4_000, 12_000);
         let mut ops_per_min = 60 * random.log_uniform_int(200, 2_500);
-        if nodes <= 3 && random.chance(0.1) {
+        if nodes <= 3 && (random.chance(0.1) || Self::has_long_cut(seed)) {
             faults_ms = random.between(LONG_RUN_MS_MIN, LONG_RUN_MS_MAX);
             ops_per_min = ops_per_min.div_ceil(25);
         }

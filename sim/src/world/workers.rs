@@ -297,7 +297,7 @@ impl World {
     pub(super) fn probe_reply(&mut self, reply: ProbeReply) {
         // A gateway cancels the probes of a worker that it no longer lists.
         let worker = self.worker_ids.number(&reply.worker);
-        let is_cancelled = worker.is_some_and(|worker| !self.lists(reply.node, worker));
+        let is_cancelled = worker.is_none_or(|worker| !self.lists(reply.node, worker));
         if is_cancelled || self.replica_ids[reply.node] != Some(reply.replica_id) {
             return;
         }

@@ -15,6 +15,7 @@ mod networks;
 mod overload;
 mod queue_checks;
 mod regressions;
+mod removals;
 mod restarts;
 mod routing;
 mod scenarios;

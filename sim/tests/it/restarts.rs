@@ -50,7 +50,15 @@ fn run(feeds: Option<FeedPlan>, faults: &[(u64, Fault)]) -> Vec<(u64, bool)> {
         .running()
         .map(|(_, node, _)| node.replica().records().next().unwrap().1);
     records
-        .map(|record| (record.incarnation.counter, record.meta.is_some()))
+        .map(|record| {
+            (
+                record.incarnation.counter,
+                record
+                    .meta
+                    .as_ref()
+                    .is_some_and(|meta| !meta.labels.is_empty()),
+            )
+        })
         .collect()
 }
 
@@ -91,4 +99,23 @@ fn failed_scrapes_and_new_owners_do_not_end_a_drain() {
         ),
     ];
     assert_eq!(run(None, &faults), [(1, true); 4]);
+}
+
+#[test]
+fn a_new_engine_at_a_departed_workers_address_inherits_no_drain() {
+    let listed_by = |nodes| Fault::ListedBy { worker: 0, nodes };
+    let crashes = Fault::RollingRestart {
+        gap_ms: 4_000,
+        down_ms: 500,
+        leave: false,
+    };
+
+    // No gateway that saw the departure is still running when the new engine appears.
+    let faults = [
+        (10_000, listed_by(0)),
+        (11_000, crashes),
+        (30_000, Fault::WorkerRestart { worker: 0 }),
+        (31_000, listed_by(u64::MAX)),
+    ];
+    assert_eq!(run(None, &faults), [(1, false); 4]);
 }

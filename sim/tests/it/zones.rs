@@ -188,6 +188,14 @@ fn only_requests_that_cross_a_cut_before_it_is_detected_fail() {
 }
 
 #[test]
+fn a_long_cut_does_not_affect_zones_that_list_only_their_own_workers() {
+    results(&parse(
+        include_str!("../../scenarios/zones/long-cut.toml"),
+        &[],
+    ));
+}
+
+#[test]
 fn a_zone_without_workers_uses_the_others() {
     let results = results(&small("lost-workers.toml", ("sessions", ["4/s"; 3]), &[]));
     let during = results.faults[0].during;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use covey_mesh::input::UNTRACKED;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 
@@ -169,6 +170,47 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     until("DNS responds again", || urls(&gateway) == of(&[a])).await;
     assert!(!sending.is_finished(), "a request failed");
     sending.abort();
+}
+
+/// Hazard: without a start time, a new pod looks like the drained one whose address it got. The only gateway that saw
+/// the old pod leave crashes, and a gateway that never listed it keeps its record.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_pod_at_a_departed_workers_address_inherits_no_drain() {
+    let workers = FakeWorker::fleet(&[MODEL; 2]).await;
+    let [pod, other] = &workers[..] else {
+        panic!("two workers")
+    };
+    pod.state().start_time = "";
+    let dns = Dns::start(&[pod, other]).await;
+    let server = format!("dns_server = '{}'", dns.address);
+    let service = "workers = [{ url = 'http://_http._tcp.engines.test', discover = 'srv' }]";
+
+    let mesh = Mesh::new().unwrap();
+    let bystander = gateway(&[other], &[&mesh.add_member("bystander")]).await;
+    let witness = Process::at(&[], &[&mesh.add_member("witness"), &server, service]).await;
+    let id = covey::WorkerSpec::parse(&pod.url()).unwrap().id;
+    let link = bystander.router().link();
+    until("the pod has a record", || link.incarnation(&id).counter > 0).await;
+    assert_eq!(link.incarnation(&id).boot_id.as_str(), UNTRACKED);
+
+    let drain = ["workers", "drain", id.name(), "--admin", &witness.admin];
+    assert_eq!(output_of(&mut covey(&drain)).0, Some(0));
+    until("the drain is replicated", || link.drain(&id).is_some()).await;
+
+    dns.set(Some(&[other]));
+    until("the drain ends with the pod", || link.drain(&id).is_none()).await;
+    drop(witness);
+
+    let successor = gateway_at(&[], &[&mesh.add_member("successor"), &server, service]).await;
+    successor.ready().await;
+    dns.set(Some(&[pod, other]));
+    let router = successor.router();
+    until("the new pod can get requests", || {
+        let worker = router.worker(&id);
+        urls(&successor).contains(&pod.url())
+            && worker.is_some_and(|worker| router.eligibility(&worker).is_ok())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,6 +45,14 @@ fn run(gateway: &Process, args: &[&str]) -> (Option<i32>, String) {
     (code, output + &errors)
 }
 
+/// Returns a worker's state, or `None` if the gateway does not list the worker.
+fn state(gateway: &Process, id: &str) -> Option<String> {
+    let (_, table) = run(gateway, &["workers", "list"]);
+    let row = table.lines().find_map(|line| line.strip_prefix(id))?;
+    // The zone comes first.
+    row.split_whitespace().nth(1).map(str::to_owned)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_leave_their_zone_only_for_room_or_a_cache_and_never_for_an_unlisted_zone() {
     let fleet = Fleet::start().await;
@@ -147,6 +155,36 @@ async fn a_worker_that_is_added_in_an_unlisted_zone_gets_no_prompts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_another_zone_has_configured_cannot_be_removed() {
+    let fleet = Fleet::start().await;
+    let workers =
+        |zone: usize, args: &[&str]| run(&fleet.gateways[zone], &[&["workers"], args].concat());
+    assert_eq!(workers(AP, &["drain", "w2"]).0, Some(0));
+    fleet.until_replicated().await;
+
+    let (code, text) = workers(EU, &["remove", "w2"]);
+    assert!(
+        code == Some(2) && text.contains("is in the configuration of gw-"),
+        "{text}"
+    );
+    fleet.until_replicated().await;
+    assert_eq!(state(&fleet.gateways[AP], "w2").as_deref(), Some("drained"));
+
+    // A worker that was added at run time can be removed in any zone.
+    let added = FakeWorker::fleet(&[MODEL]).await;
+    let spec = format!("new={}", added[0].url());
+    assert_eq!(workers(AP, &["add", &spec, "--zone=ap"]).0, Some(0));
+    until("it is removed", || {
+        workers(EU, &["remove", "new"]).0 == Some(0)
+    })
+    .await;
+    until("its zone has dropped it", || {
+        state(&fleet.gateways[AP], "new").is_none()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_zone_without_workers_uses_the_others_until_they_return() {
     let fleet = Fleet::start().await;
 
@@ -167,6 +205,10 @@ async fn a_zone_without_workers_uses_the_others_until_they_return() {
 }
 
 mod slow {
+    use std::time::Duration;
+
+    use covey_mesh::limits::UNLISTED_MS;
+
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
@@ -209,6 +251,38 @@ mod slow {
         fleet.until_replicated().await;
         assert_eq!(fleet.ask(AP, &cached_in_us).await.zone, "us");
         assert_eq!(fleet.ask(US, &cached_in_ap).await.zone, "ap");
+    }
+
+    /// Hazard: a zone removes the workers that only unreachable gateways list, and its tombstones win after the cut (I22).
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_long_cut_leaves_no_trace_on_workers_that_one_side_does_not_list() {
+        let fleet = Fleet::start().await;
+        let in_ap = &fleet.gateways[AP];
+        let cached_in_ap = start_long_conversation(&fleet, AP).await;
+
+        let added = FakeWorker::fleet(&[MODEL]).await;
+        let spec = format!("new={}", added[0].url());
+        assert_eq!(
+            run(in_ap, &["workers", "add", &spec, "--zone=ap"]).0,
+            Some(0)
+        );
+        until("the new worker is drained", || {
+            run(in_ap, &["workers", "drain", "new"]).0 == Some(0)
+        })
+        .await;
+        fleet.until_replicated().await;
+
+        // The length of the cut is the fault, so there is no condition to wait for.
+        fleet.cut_off(EU);
+        tokio::time::sleep(Duration::from_millis(UNLISTED_MS * 3 / 2)).await;
+        let shown = fleet.gateways[EU].page("/api/workers").await;
+        assert!(shown.contains("w0") && !shown.contains("w2"), "{shown}");
+
+        fleet.heal();
+        fleet.until_replicated().await;
+        assert_eq!(state(in_ap, "new").as_deref(), Some("drained"));
+        let followed = fleet.ask(US, &cached_in_ap).await;
+        assert_eq!([followed.zone, followed.reason], ["ap", "cache_hit"]);
     }
 
     /// Returns the zone of each worker that a gateway has tried for a request.

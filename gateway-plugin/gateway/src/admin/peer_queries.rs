@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey::WorkerId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -29,6 +30,8 @@ pub(super) enum PeerQuery {
     List(Order),
     /// Asks for a [`Handover`].
     Handover,
+    /// Asks for the name of the gateway, if its configuration or service discovery lists the worker with this name.
+    Configured(String),
 }
 
 /// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
@@ -64,7 +67,7 @@ pub(crate) async fn serve_peer_queries(gateway: Arc<Gateway>) {
     }
 }
 
-/// Runs an encoded [`PeerQuery`] against the local decisions and returns a JSON array. Returns no bytes if the query
+/// Runs an encoded [`PeerQuery`] against this gateway and returns a JSON array. Returns no bytes if the query
 /// cannot be parsed, for example because it comes from a newer version.
 async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
     let gateway = Arc::clone(gateway);
@@ -83,6 +86,12 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
                 serde_json::to_vec(decisions.find_queued(&name, &id).as_slice())
             }
             PeerQuery::Handover => Handover::encode(&gateway),
+            PeerQuery::Configured(worker) => {
+                let config = gateway.config();
+                let mut ids = config.covey.workers.iter().map(|spec| &spec.id);
+                let is_configured = ids.any(|id| has_name(id, &worker));
+                serde_json::to_vec(is_configured.then_some(name).as_slice())
+            }
             PeerQuery::Request(id) => {
                 let mut found = decisions.for_request(&id);
                 for decision in &mut found {
@@ -94,6 +103,11 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
     });
 
     scan.await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns whether an operator means this worker by `name`. A name without a data-parallel rank matches all ranks.
+pub(super) fn has_name(id: &WorkerId, name: &str) -> bool {
+    id.name() == name || id.to_string() == name
 }
 
 /// Fetches the peers' handovers, and returns once every known peer has answered or half a minute has passed.

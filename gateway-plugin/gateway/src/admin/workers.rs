@@ -16,10 +16,13 @@ use axum::http::StatusCode;
 use covey::{WorkerId, ZoneName};
 use covey_router::Router;
 use covey_router::workers::{Drain, Worker};
+use covey_status::text::list;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::peer_queries::{PeerQuery, has_name, query_all_gateways};
+use super::printable::printable;
 use crate::config::{ClientProtocol, endpoint, zones};
 use crate::gateway::Gateway;
 
@@ -64,8 +67,7 @@ pub(super) struct DrainParams {
 
 type Reply = (StatusCode, String);
 
-/// Returns the workers that match `name`, whether they are known locally or only from the mesh. A name without a
-/// data-parallel rank matches all ranks.
+/// Returns the workers that match `name`, whether they are known locally or only from the mesh.
 fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
     let router = gateway.router();
     let mut ids: Vec<_> = router
@@ -79,7 +81,7 @@ fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
         }
     }
 
-    ids.retain(|id| id.name() == name || id.to_string() == name);
+    ids.retain(|id| has_name(id, name));
     ids.sort_unstable();
     ids.dedup();
     ids
@@ -348,8 +350,8 @@ pub(super) async fn serve_add(
 
 /// Removes a worker and its coverage from all gateways.
 ///
-/// Responds with 404 for an unknown worker, 409 if it is configured or discovered here, and 503 if the mesh thread is
-/// busy.
+/// Responds with 404 for an unknown worker, 409 if a connected gateway has configured or discovered it, and 503 if the
+/// mesh thread is busy or a connected gateway does not answer.
 pub(super) async fn serve_remove(
     State(gateway): State<Arc<Gateway>>,
     Json(WorkerParams { worker }): Json<WorkerParams>,
@@ -359,16 +361,8 @@ pub(super) async fn serve_remove(
         return unknown_worker(&worker);
     }
 
-    let is_configured = gateway
-        .config()
-        .covey
-        .workers
-        .iter()
-        .any(|candidate| ids.contains(&candidate.id));
-    if is_configured {
-        let problem =
-            "is in this gateway's configuration or was discovered: remove it there, or drain it";
-        return (StatusCode::CONFLICT, format!("{worker} {problem}\n"));
+    if let Some(reply) = configured_error(&gateway, &worker, &ids).await {
+        return reply;
     }
 
     let covey = Arc::clone(gateway.covey());
@@ -385,6 +379,34 @@ pub(super) async fn serve_remove(
         StatusCode::OK,
         format!("{worker} and its coverage are removed\n"),
     )
+}
+
+/// Returns an error response if any connected gateway has configured or discovered the worker, or may have. That gateway
+/// would bring the worker back after a removal, but without its coverage and drain.
+async fn configured_error(gateway: &Arc<Gateway>, worker: &str, ids: &[WorkerId]) -> Option<Reply> {
+    let query = PeerQuery::Configured(worker.to_owned());
+    let (listers, unresponsive) = query_all_gateways::<String>(gateway, query).await;
+
+    if let Some(lister) = listers.first() {
+        let place = if *lister == gateway.router().config().mesh.name.as_str() {
+            "this gateway's configuration".to_owned()
+        } else {
+            format!("the configuration of {}", printable(lister))
+        };
+        let text =
+            format!("{worker} is in {place} or was discovered: remove it there, or drain it\n");
+        return Some((StatusCode::CONFLICT, text));
+    }
+
+    // Hosts that embed the library never answer, and they must not keep an added worker from being removed.
+    if unresponsive.is_empty() || ids.iter().all(|id| gateway.covey().is_added(id)) {
+        return None;
+    }
+    let text = format!(
+        "{worker} may be in the configuration of {}, which did not answer: remove it there, or drain it\n",
+        list(&unresponsive)
+    );
+    Some((StatusCode::SERVICE_UNAVAILABLE, text))
 }
 
 /// Discards a worker's coverage on all gateways, for example after its cache was reset without a restart. The new

@@ -4,7 +4,7 @@
 //! dns, kubernetes (one task per service) ──record──▶ Services ──apply_discovered──▶ Covey::reconfigure
 //! ```
 //! If a lookup fails, the last known addresses are kept, and health checks decide which workers are used. When a worker
-//! disappears, the record of what it has cached is kept for a minute, and for as long as another gateway lists the
+//! disappears from its own zone, the record of what it has cached is kept for a minute, and for as long as another gateway lists the
 //! worker. A worker that is not ready also keeps this record, but receives no requests.
 
 mod dns;

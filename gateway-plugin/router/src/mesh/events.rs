@@ -172,7 +172,7 @@ impl MeshEventCounters {
             MeshEvent::Clean => self.add(Kind::Clean, 1),
             MeshEvent::Dirty => self.add(Kind::Dirty, 1),
             MeshEvent::BootIdFlaps { .. } => self.add(Kind::BootIdFlaps, 1),
-            MeshEvent::RemovedAgain { .. } => self.add(Kind::RemovedAgain, 1),
+            MeshEvent::UnlistedRemoved { .. } => self.add(Kind::RemovedAgain, 1),
             MeshEvent::FeedOpDropped => self.add(Kind::FeedOpsDropped, 1),
             MeshEvent::Generation { .. } => self.add(Kind::Generations, 1),
             MeshEvent::FeedConflict { .. } => self.add(Kind::FeedConflicts, 1),
@@ -305,7 +305,7 @@ mod tests {
             MeshEvent::BootIdFlaps {
                 worker: worker.clone(),
             },
-            MeshEvent::RemovedAgain {
+            MeshEvent::UnlistedRemoved {
                 worker: worker.clone(),
             },
             MeshEvent::FeedApplied { hashes: 3 },

@@ -257,6 +257,11 @@ impl Probes {
         boot_id: BootId,
         capacity_tokens: Option<u64>,
     ) {
+        // The mesh takes a probe to mean that the worker is listed, so a late one would undo the worker's departure.
+        if !self.fleet.peek().is_listed(worker.no()) {
+            return;
+        }
+
         self.link.submit(Local::Probed {
             worker: worker.id().clone(),
             started_at,

@@ -147,6 +147,10 @@ impl Registry {
         })
     }
 
+    pub(super) fn is_added(&self, worker: &WorkerId) -> bool {
+        self.state.lock().added.contains_key(worker)
+    }
+
     /// Returns whether this gateway may bring back a removed worker, because the worker is in its configuration or was
     /// added here after the removal.
     pub(super) fn may_restore(&self, worker: &WorkerId) -> bool {

@@ -330,6 +330,20 @@ fn the_list_of_workers_is_bounded_and_starts_with_differences() {
 }
 
 #[test]
+fn a_worker_that_nobody_lists_or_uses_is_not_shown() {
+    let mut view = mesh();
+    let none = BTreeMap::new();
+    let shown = |view: &MeshView| {
+        let snapshot = SnapshotBuilder::default().snapshot(input(0, view, None, &none));
+        snapshot.workers.len() as u64 + snapshot.workers_hidden
+    };
+    assert_eq!(shown(&view), 1);
+
+    view.unlisted.insert(worker("w"));
+    assert_eq!(shown(&view), 0);
+}
+
+#[test]
 fn a_search_finds_a_worker_that_the_snapshot_does_not_list() {
     let local = |nth: usize| {
         let local = WorkerView {

@@ -156,11 +156,10 @@ fn a_probe_that_started_before_the_merge_removes_the_coverage_of_a_restarted_eng
 fn saved_workers_outlast_a_long_failure_of_discovery() {
     let mut restored = node(2, false);
     assert_eq!(restore(&mut restored, 0, &sections(&saved_node())), Ok(()));
-    let mut workers_after = |minutes: std::ops::Range<u64>| {
-        minutes.for_each(|minute| handle(&mut restored, minute * 60_000, Input::Elapsed));
-        restored.replica().counts().workers
-    };
-    assert_eq!((workers_after(0..50), workers_after(50..70)), (2, 0));
+    for minute in 0..180 {
+        handle(&mut restored, minute * 60_000, Input::Elapsed);
+    }
+    assert_eq!(restored.replica().counts().workers, 2);
 }
 
 #[test]

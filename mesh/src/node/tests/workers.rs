@@ -1,9 +1,9 @@
-//! Hazards of worker records: late probes (P12), forced incarnations (R11), removal (R5), expiry of idle placements.
+//! Hazards of worker records: late probes (P12), forced incarnations (R11), expiry of idle placements.
 
 use covey_crdt::op::Op;
 
 use super::*;
-use crate::limits::{EXPIRY_PERIOD_MS, UNLISTED_MS};
+use crate::limits::EXPIRY_PERIOD_MS;
 use crate::observe::mesh_event::DropReason;
 
 #[test]
@@ -162,56 +162,6 @@ fn two_engines_behind_one_address_do_not_raise_incarnations_forever() {
     assert!(net.count(0, |event| matches!(event, MeshEvent::BootIdFlaps { .. })) > 0);
 }
 
-/// Hazard: after many deployments, the tombstone of a worker is cut. A gateway that was unreachable returns the worker,
-/// and it is never removed.
-#[test]
-fn a_worker_that_returns_after_its_tombstone_was_cut_is_removed_again_r5() {
-    let mut net = Net::mesh_of(
-        &["a", "b", "c"],
-        Sizes {
-            tombstones: 0,
-            log_bytes: 1,
-            ..Sizes::default()
-        },
-    );
-    let kept = worker().with_rank(1);
-    net.probe(0, "t");
-    let started_at = Incarnation::unknown();
-    let probed = Local::Probed {
-        worker: kept.clone(),
-        started_at,
-        boot_id: boot_id("t"),
-        capacity_tokens: None,
-    };
-    net.input(1, Input::Local(probed));
-    net.run(300);
-    net.cut(0, 2);
-    net.cut(1, 2);
-    net.input(0, Input::Local(Local::Removed { worker: worker() }));
-    net.run(300);
-    assert_eq!(net.nodes[1].replica().records().count(), 1);
-    net.link(0, 2);
-    net.link(1, 2);
-    net.run(5_000);
-    assert_eq!(
-        net.nodes[1].replica().records().count(),
-        2,
-        "no tombstone is left that could prevent it"
-    );
-    net.run(UNLISTED_MS + 2 * EXPIRY_PERIOD_MS);
-    assert!((0..3).all(|nth| {
-        net.nodes[nth]
-            .replica()
-            .records()
-            .map(|(id, _)| id)
-            .eq([&kept])
-    }));
-    let removed =
-        (0..3).map(|nth| net.count(nth, |event| matches!(event, MeshEvent::RemovedAgain { .. })));
-    assert_eq!(removed.sum::<usize>(), 1, "by its owner only");
-    assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
-}
-
 /// Hazard: an idle placement never expires, or every gateway publishes its expiry.
 #[test]
 fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
@@ -245,36 +195,4 @@ fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     };
     assert_eq!((0..3).map(watermarks).sum::<usize>(), 1);
     assert!(net.is_equal(0, 1) && net.is_equal(1, 2));
-}
-
-/// Hazard: a gap in the discovery of one gateway removes the coverage of a warm cache on all gateways.
-#[test]
-fn coverage_stays_until_no_gateway_has_listed_the_worker_for_a_minute() {
-    let mut net = Net::mesh(&["a", "b", "c"]);
-    let list = |net: &mut Net, only: Option<usize>| {
-        for nth in 0..3 {
-            net.input(
-                nth,
-                Input::Local(Local::Listed {
-                    worker: worker(),
-                    is_listed: only == Some(nth),
-                }),
-            );
-        }
-    };
-    let blocks = |net: &Net| [0, 1, 2].map(|nth| net.blocks(nth));
-    net.probe(0, "t");
-    net.run(50);
-    net.place(1, [1, 2]);
-    // At least one of these two gateways does not own the worker.
-    for nth in 0..2 {
-        list(&mut net, Some(nth));
-        net.run(UNLISTED_MS + 2 * EXPIRY_PERIOD_MS);
-        assert_eq!(blocks(&net), [2; 3], "gateway {nth} lists it");
-    }
-    list(&mut net, None);
-    net.run(59_000);
-    assert_eq!(blocks(&net), [2; 3]);
-    net.run(1_000 + 2 * EXPIRY_PERIOD_MS);
-    assert_eq!(blocks(&net), [0; 3]);
 }

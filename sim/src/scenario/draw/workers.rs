@@ -107,18 +107,16 @@ impl Plan {
         }
     }
 
-    /// Cuts most long runs in two for up to four minutes, and gives the two sides different worker lists.
+    /// Cuts the mesh in two for up to four minutes, and gives the two sides different worker lists.
     pub(super) fn draw_long_cut(&mut self) {
-        if self.faults_ms < LONG_RUN_MS_MIN {
+        if !Self::has_long_cut(self.seed) || self.faults_ms < LONG_RUN_MS_MIN {
             return;
         }
-        let Some(mut random) = self.enable_with_chance("long cut", 0.7) else {
-            return;
-        };
 
+        let mut random = self.random_stream("long cut");
         let all = (1 << self.nodes) - 1;
         let side = random.between(1, all - 1);
-        let at_ms = random.between(2_000, self.faults_ms / 6);
+        let at_ms = random.between(5_000, self.faults_ms / 6);
 
         for worker in 0..self.workers {
             // A list either differs from the start, or changes shortly before or during the cut.

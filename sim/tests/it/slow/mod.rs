@@ -7,4 +7,5 @@ mod differential;
 mod model;
 mod mutants;
 mod overload;
+mod removals;
 mod swarm;

@@ -52,7 +52,8 @@ pub struct State {
     pub running: usize,
     /// Number of waiting requests reported in the metrics.
     pub waiting: usize,
-    /// The process start time reported in the metrics. Changing it simulates a restart.
+    /// The process start time reported in the metrics. Changing it simulates a restart. If it is empty,
+    /// the metrics have no start time.
     pub start_time: &'static str,
     /// Whether connections are accepted but never served, as if the process had received SIGSTOP.
     pub is_stopped: bool,
@@ -269,6 +270,9 @@ impl State {
             ),
         };
 
+        if start_time.is_empty() {
+            return series;
+        }
         format!("process_start_time_seconds {start_time}\n{series}")
     }
 
