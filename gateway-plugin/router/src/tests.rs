@@ -288,9 +288,9 @@ fn workers_of_other_gateways_are_not_selected() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a"]);
     // A worker of another gateway has a record and coverage, but no address here.
     rig.add_workers(&["far"]);
-    let mut config = Config::clone(&rig.router.config());
-    config.workers.pop();
-    rig.router.configure(config).expect("valid settings");
+    rig.router
+        .configure(config(&["a"]))
+        .expect("valid settings");
     let incarnation = rig.router.link().incarnation(&id("far"));
     let (keyspace, chain) = (keyspace(16), Arc::clone(key(&prompt(1)).chain()));
     let place = Local::Place {

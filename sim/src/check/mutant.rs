@@ -99,7 +99,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "silence-removes-workers",
-        seed: Some(0),
+        seed: Some(156),
         description: "I22: a worker is removed once no reachable gateway has listed it for a minute",
     },
     Mutant {
