@@ -16,10 +16,10 @@ const FLEET: &str = "workers = 8
     decode_step = '4ms'
     decode_read_tokens_per_s = 0";
 
-/// Short conversations, whose block hashes are most of the mesh traffic.
+/// Many short conversations, so that each gateway's traffic is steady. Block hashes are most of it.
 const SHORT_CONVERSATIONS: &str = "[workload]
-    sessions = '6/s'
-    prompt_tokens = '400..32000'
+    sessions = '16/s'
+    prompt_tokens = '4000..8000'
     followup_tokens = 512
     output_tokens = 20
     turns = '1..2'
