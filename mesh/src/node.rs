@@ -37,7 +37,7 @@ use crate::class::Class;
 use crate::clock::Clock;
 use crate::context::Context;
 use crate::events::feed::Role;
-use crate::events::{Events, can_hand_off};
+use crate::events::{Events, can_hand_off, decline};
 use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
@@ -904,7 +904,9 @@ impl Node {
             Message::Pull(_) if repair.withholds_state() => {
                 ctx.send(from, Class::Repair, &Message::PullEnd(PullEnd::default()));
             }
-            Message::TransferRequest(_) if repair.withholds_state() => {}
+            Message::TransferRequest(request) if repair.withholds_state() => {
+                decline(ctx, from, &request)
+            }
 
             Message::Ops(frame) => self.on_ops(from, Class::Push, *frame),
             Message::PulledOps(frame) => self.on_ops(from, Class::Repair, *frame),
@@ -964,7 +966,7 @@ impl Node {
         }
 
         match self.logs.on_ops(ctx, from, class, frame) {
-            Ok(()) => self.logs.resolve_missing_content(ctx, &self.members),
+            Ok(()) => self.logs.resolve_urgent_content(ctx, &self.members),
             Err(error) => ctx.reject_frame_at(from, error.offset),
         }
     }

@@ -40,8 +40,8 @@ use covey_crdt::timestamp::{Hlc, LruRank, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::feed::{FeedHealth, FeedReport, Role};
-pub(crate) use self::transfer::can_hand_off;
 use self::transfer::{Exports, Fetches};
+pub(crate) use self::transfer::{can_hand_off, decline};
 use crate::context::Context;
 use crate::input::MonoTime;
 use crate::limits::{
@@ -335,12 +335,13 @@ impl Events {
         }
     }
 
-    /// Publishes a feed's overdue ops. If a gap has blocked them for [`FEED_STUCK_MS`], assumes that the missing ops
-    /// are lost and requests a new generation.
+    /// Publishes a feed's overdue ops. If a gap has blocked them for [`FEED_STUCK_MS`] and no peer can fill it,
+    /// assumes that the missing ops are lost and requests a new generation.
     fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId, waited_ms: u64) {
         if self.publish_queued(ctx, logs, &worker) {
             ctx.record_event(MeshEvent::TakenOver { worker });
         } else if waited_ms >= FEED_STUCK_MS
+            && !logs.feeds.is_behind(&worker)
             && let Some(feed) = self.feeds.get_mut(&worker)
         {
             feed.unpublished.clear();
@@ -366,6 +367,7 @@ impl Events {
             let is_ahead = report.health != FeedHealth::Stale
                 && report.position > replicated_position
                 && feed.unpublished.is_empty()
+                && !logs.feeds.is_behind(worker)
                 && !self.fetches.contains_feed(worker);
 
             track_since(&mut feed.ahead_since, is_ahead, ctx.now);

@@ -237,8 +237,8 @@ impl Events {
         self.fetches.add(ctx, key, from);
     }
 
-    /// Fetches a worker's subscriber state from a random peer in `candidates`, replacing any active attempt. If there
-    /// are no candidates, tells the host that no state is available.
+    /// Fetches a worker's subscriber state from a random peer in `candidates`. If there are no candidates, tells the
+    /// host that no state is available.
     pub(crate) fn request_hand_off(
         &mut self,
         ctx: &mut Context,
@@ -246,7 +246,11 @@ impl Events {
         candidates: &[ReplicaId],
     ) {
         let key = StateKey::new(TransferKind::Subscriber, worker.clone());
-        self.fetches.active.remove(&key);
+
+        // The subscriber repeats its request every few seconds, but on a slow link a transfer takes longer than that.
+        if self.fetches.contains(&key) {
+            return;
+        }
 
         match ctx.pick_random(candidates) {
             Some(peer) => self.fetches.add(ctx, key, peer),
@@ -278,8 +282,7 @@ impl Events {
             _ if offset == 0 && self.can_export(&key) => {
                 start_export(ctx, logs, from, &key, request.id)
             }
-            // An empty chunk declines the transfer.
-            _ => return send_chunk(ctx, from, request, &[], 0),
+            _ => return decline(ctx, from, request),
         };
 
         export.requested_offset = Some(offset);
@@ -448,12 +451,17 @@ impl Events {
         logs: &mut Logs,
         members: &Members,
     ) {
-        self.exports.retain(|(receiver, _), export| {
+        self.exports.retain(|(receiver, key), export| {
             // The receiver cannot request another chunk while the previous one is still on its way.
             if export.requested_offset.is_none() && members.is_delivering_bulk(ctx, *receiver) {
                 export.last_request_at = ctx.now;
             }
-            ctx.now.since_ms(export.last_request_at) < EXPORT_TTL_MS
+
+            let has_expired = ctx.now.since_ms(export.last_request_at) >= EXPORT_TTL_MS;
+            if has_expired && let Some(offset) = export.requested_offset {
+                decline(ctx, *receiver, &key.chunk_request(export.id, offset));
+            }
+            !has_expired
         });
 
         let stalled = self
@@ -505,6 +513,11 @@ fn start_export(ctx: &mut Context, logs: &Logs, to: ReplicaId, key: &StateKey, i
         requested_offset: None,
         last_request_at: ctx.now,
     }
+}
+
+/// Declines a transfer by sending an empty chunk.
+pub(crate) fn decline(ctx: &mut Context, to: ReplicaId, request: &TransferRequest) {
+    send_chunk(ctx, to, request, &[], 0);
 }
 
 /// Answers `request` with `bytes`, which are part of a snapshot of `total_bytes`.

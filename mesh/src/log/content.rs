@@ -245,19 +245,34 @@ impl Logs {
 impl Logs {
     /// Applies the ops whose missing prefix has arrived, and requests the prefixes that are still missing.
     pub(crate) fn resolve_missing_content(&mut self, ctx: &mut Context, members: &Members) {
-        while let Some(writer) = self.next_unblocked_log() {
-            self.content.stop_waiting(writer);
-            self.apply_held(ctx, writer);
-        }
+        self.apply_unblocked(ctx);
 
         // Without a claim or a held op, nothing is waiting for a prefix any more.
         let Self { gateways, .. } = self;
-        self.content.missing.retain(|writer, _| {
-            gateways.held_ops_in(writer) > 0 || gateways.claims(writer).next().is_some()
-        });
+        self.content
+            .missing
+            .retain(|writer, _| gateways.held_ops_in(writer) > 0 || gateways.is_behind(writer));
 
         if !self.content.missing.is_empty() {
             self.request_prefixes(ctx, members);
+        }
+    }
+
+    /// Like [`Self::resolve_missing_content`], but cheap enough for every frame: only a recent op causes a request.
+    pub(crate) fn resolve_urgent_content(&mut self, ctx: &mut Context, members: &Members) {
+        self.apply_unblocked(ctx);
+
+        let mut missing = self.content.missing.values();
+        if missing.any(|prefix| prefix.attempts == 0 && !ctx.is_old(prefix.op_timestamp)) {
+            self.request_prefixes(ctx, members);
+        }
+    }
+
+    /// Applies the held ops whose missing prefix has arrived. They may bring the prefixes for further ops.
+    fn apply_unblocked(&mut self, ctx: &mut Context) {
+        while let Some(writer) = self.next_unblocked_log() {
+            self.content.stop_waiting(writer);
+            self.apply_held(ctx, writer);
         }
     }
 

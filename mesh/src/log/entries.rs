@@ -388,6 +388,11 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         self.logs.get(id)?.claims.get(&peer)
     }
 
+    /// Returns whether any peer is ahead of this node in a log.
+    pub(crate) fn is_behind(&self, id: &Id) -> bool {
+        self.behind.get(id).is_some()
+    }
+
     /// Returns the peers that are ahead of this node in a log, with their positions.
     pub(crate) fn claims(&self, id: &Id) -> impl Iterator<Item = (ReplicaId, &P)> {
         let claims = self.logs.get(id).into_iter().flat_map(|log| &log.claims);

@@ -210,10 +210,11 @@ impl Logs {
         let requested: BTreeSet<WorkerId> = requested.flat_map(|pull| pull.feeds.clone()).collect();
 
         for worker in self.feeds.due_for_pull(ctx.now, members.retry_timeout_ms()) {
-            let peers_ahead = self.prune_feed_claims(&worker);
             if requested.contains(&worker) || is_fetching(&worker) {
                 continue;
             }
+
+            let peers_ahead = self.prune_feed_claims(&worker);
             let Some(source) = self.pulls.pick_idle(ctx, peers_ahead) else {
                 continue;
             };
@@ -351,6 +352,9 @@ impl Logs {
         let Some(feed_heads) = parse_feed_rows(&pull.feeds) else {
             return false;
         };
+        if gateway_heads.len().max(feed_heads.len()) > PULL_LOGS_MAX {
+            return false;
+        }
 
         let mut reply = Reply {
             to: from,

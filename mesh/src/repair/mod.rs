@@ -77,7 +77,9 @@ pub(crate) struct Repair {
     overdue_ms_max: u64,
     /// The log positions that the version vector must reach before the replica is clean.
     targets: BTreeMap<ReplicaId, u64>,
-    /// When a target was last raised or reached.
+    /// How many ops the version vector lacked to reach all targets, when that was last computed.
+    ops_to_targets: u64,
+    /// When a target was last raised, or came closer.
     targets_changed_at: MonoTime,
     next_periodic_at: Option<MonoTime>,
     /// The logs whose next op a peer no longer retains, each with this node's head at that time.
@@ -99,6 +101,7 @@ impl Repair {
             session: None,
             overdue_ms_max: REPAIR_TIMEOUT_MS,
             targets: BTreeMap::new(),
+            ops_to_targets: 0,
             targets_changed_at: now,
             next_periodic_at: None,
             trimmed_logs: BTreeMap::new(),
@@ -374,12 +377,17 @@ impl Repair {
             return;
         }
 
-        let count_before = self.targets.len();
         self.targets
             .retain(|writer, seq| logs.vector.is_behind(*writer, *seq));
-        if self.targets.len() < count_before {
+
+        let distances = self.targets.iter();
+        let ops_to_targets = distances
+            .map(|(writer, seq)| seq - logs.vector.seq(*writer))
+            .fold(0, u64::saturating_add);
+        if ops_to_targets < self.ops_to_targets {
             self.targets_changed_at = now;
         }
+        self.ops_to_targets = ops_to_targets;
     }
 
     /// Adds received block hashes to the session's traffic statistics, if they came from the donor.
@@ -396,14 +404,12 @@ impl Repair {
         self.check_session(ctx, logs, members);
         self.try_to_join(ctx, logs, members);
         self.start_for_trimmed(ctx, logs, members);
-
-        // Ops that are still being pulled are not lost, and a routine session would transfer their effects twice.
-        if logs.is_catching_up(ctx, members) {
-            self.targets_changed_at = ctx.now;
-            return;
-        }
         self.drop_lost_targets(ctx);
-        self.start_periodic(ctx, logs, members);
+
+        // A routine session would transfer the effects of the ops that are being pulled a second time.
+        if !logs.is_catching_up(ctx, members) {
+            self.start_periodic(ctx, logs, members);
+        }
     }
 
     /// Starts a joining gateway's bootstrap session. If no peer has any state to offer, the gateway joins without a
@@ -645,7 +651,7 @@ impl Repair {
     fn start_for_trimmed(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
         // A log that has advanced may be within reach of a pull again.
         self.trimmed_logs.retain(|writer, head| {
-            *head == logs.vector.seq(*writer) && logs.gateways.claims(writer).next().is_some()
+            *head == logs.vector.seq(*writer) && logs.gateways.is_behind(writer)
         });
         if self.trimmed_logs.is_empty() || self.is_running() {
             return;

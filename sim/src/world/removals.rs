@@ -1,8 +1,9 @@
-//! Records the true worker lists, and checks every removal of a worker against them (invariant I22).
+//! Records the true worker lists, and checks every removal of a worker or of its drain against them (invariant I22).
 //!
 //! A gateway *lists* a worker if the worker is in its configuration. A `slot` is a gateway's index.
 
 use covey_crdt::id::WorkerId;
+use covey_crdt::op::WorkerUpdate;
 use covey_mesh::input::Local;
 
 use super::World;
@@ -30,6 +31,11 @@ impl World {
             Local::Removed { worker } => {
                 if let Some(index) = self.worker_ids.number(worker) {
                     self.engines[index].is_removal_ordered = true;
+                }
+            }
+            Local::Labelled { worker, labels } if labels.is_empty() => {
+                if let Some(index) = self.worker_ids.number(worker) {
+                    self.engines[index].is_undrain_ordered = true;
                 }
             }
             _ => {}
@@ -63,20 +69,28 @@ impl World {
         }
     }
 
-    /// Checks a removal that a gateway has just written.
-    pub(super) fn check_removal(&mut self, slot: usize, worker: &WorkerId) {
+    /// Checks an update that a gateway has just written, if it removes a worker or ends its drain.
+    pub(super) fn check_worker_update(&mut self, slot: usize, update: &WorkerUpdate) {
+        let worker = &update.worker;
+
         // A deployment has replaced a worker without an index, so that worker is really gone.
         let (Some(index), Some(node)) = (self.worker_ids.number(worker), &self.slots[slot].node)
         else {
             return;
         };
-        if self.engines[index].is_removal_ordered {
+
+        let engine = &self.engines[index];
+        let removes_worker = update.incarnation.is_removed() && !engine.is_removal_ordered;
+        let clears_labels = (update.meta.as_ref()).is_some_and(|meta| meta.labels.is_empty());
+        let ends_drain = clears_labels && !engine.is_undrain_ordered;
+        if !removes_worker && !ends_drain {
             return;
         }
 
         let removal = Removal {
             gateway: slot,
             worker,
+            what: if removes_worker { "record" } else { "drain" },
             dropped: self.slots[slot].worker_list.dropped.get(worker),
             listers: self.listers(worker).collect(),
             remaining_workers: node.replica().counts().workers,
@@ -84,7 +98,7 @@ impl World {
         match removal.check() {
             Some(violation) => self.outcome.violations.push(violation),
             // The removal, and the worker's return, are incarnations that its engine did not cause.
-            None => self.engines[index].is_disturbed = true,
+            None => self.engines[index].is_disturbed |= removes_worker,
         }
     }
 }

@@ -74,9 +74,9 @@ impl World {
         if let Some(propagation) = &mut self.propagation {
             propagation.observe_turn(slot_index, node, self.now_us);
         }
-        let mut removed = Vec::new();
+        let mut updates = Vec::new();
         if self.options.checks > Checks::Off {
-            removed = self.oracle.record_process(node, slot.process);
+            updates = self.oracle.record_process(node, slot.process);
         }
         if self.options.checks > Checks::Digests {
             let snapshot = invariants::ReplicaSnapshot::from_node(node);
@@ -87,8 +87,8 @@ impl World {
             }
         }
 
-        for worker in &removed {
-            self.check_removal(slot_index, worker);
+        for update in &updates {
+            self.check_worker_update(slot_index, update);
         }
         self.take_outputs(slot_index);
         self.set_timer(slot_index);

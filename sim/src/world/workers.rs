@@ -40,6 +40,8 @@ pub(super) struct Engine {
     pub(super) is_removed: bool,
     /// Whether a gateway has ever been told to remove the worker.
     pub(super) is_removal_ordered: bool,
+    /// Whether an operator has ever ended the worker's drain.
+    pub(super) is_undrain_ordered: bool,
     /// Whether the worker has ever flapped or been removed, which exempts it from incarnation checks.
     pub(super) is_disturbed: bool,
     /// How many times an operator forced a new incarnation.
@@ -60,6 +62,7 @@ impl Engine {
             is_down: false,
             is_removed: false,
             is_removal_ordered: false,
+            is_undrain_ordered: false,
             is_disturbed: false,
             forced_incarnations: 0,
             listed_by: u64::MAX,

@@ -53,6 +53,32 @@ async fn until_used(process: &Process, worker: &FakeWorker, letter: &str) {
     until_read("the worker gets a request", send, |count| *count > 0).await;
 }
 
+/// Hazard: a drained worker leaves the configuration in a rolling restart, so no gateway sees it depart. Its record keeps
+/// the drain.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_added_worker_does_not_inherit_the_drain_of_an_unlisted_one() {
+    let mesh = Mesh::new().unwrap();
+    let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let retired = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let old = Process::at(
+        &[listed.url(), retired.url()],
+        &[&mesh.add_member("old"), FAST_PROBES],
+    )
+    .await;
+    until("the worker is up", || {
+        state(&old, "w1").as_deref() == Some("up")
+    })
+    .await;
+    assert_eq!(workers(&old, &["drain", "w1"]).0, Some(0));
+
+    let new = Process::start(&listed, &[&mesh.add_member("new"), FAST_PROBES, ALLOWED]).await;
+    drop(old);
+    let addition = format!("w1={}", retired.url());
+    assert_eq!(workers(&new, &["add", &addition]).0, Some(0));
+
+    until_used(&new, &retired, "a").await;
+}
+
 /// Hazard: an operator changes a worker on one gateway, and the others do not know it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_is_added_drained_and_removed_on_all_gateways() {

@@ -43,7 +43,8 @@ impl Drain {
     }
 
     /// Parses a [`DRAINED`] label, or returns `None` for any other label. An invalid time means no grace period.
-    pub(crate) fn from_label(label: &str) -> Option<Self> {
+    #[must_use]
+    pub fn from_label(label: &str) -> Option<Self> {
         let grace_until = match label.strip_prefix(DRAINED)? {
             "" => None,
             rest => rest.strip_prefix('=')?.parse().ok().map(WallMs),

@@ -20,6 +20,7 @@ use std::time::Duration;
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
+use covey_router::workers::Drain;
 use covey_router::{Config, InvalidConfig, Router, WorkerSpec};
 use http::Uri;
 use parking_lot::Mutex;
@@ -64,6 +65,9 @@ struct Addition {
     spec: WorkerSpec,
     /// Whether the worker was just added here and has no live record yet. If so, an existing tombstone is ignored.
     is_new: bool,
+    /// Whether a record has had this addition's settings. Until then, any drain is left from an earlier worker with the
+    /// same ID.
+    is_published: bool,
     /// The worker's first incarnation counter after it was added, or 0 while it is new.
     counter: u64,
 }
@@ -127,6 +131,7 @@ impl Registry {
             Addition {
                 spec,
                 is_new: true,
+                is_published: false,
                 counter: 0,
             },
         );
@@ -256,7 +261,10 @@ impl Registry {
         }
 
         match Addition::from_record(record) {
-            Some(published) if published.order() == entry.order() => false,
+            Some(published) if published.order() == entry.order() => {
+                entry.is_published = true;
+                false
+            }
             Some(published) if published.order() > entry.order() => {
                 info!(worker = %id, url = published.spec.url, "the worker was added again on another gateway");
                 *entry = published;
@@ -283,6 +291,7 @@ impl Addition {
         Some(Self {
             spec: labels::decode(record)?,
             is_new: false,
+            is_published: true,
             counter: counter.unwrap_or_default(),
         })
     }
@@ -297,6 +306,7 @@ impl Addition {
     fn labels(&self, record: &WorkerView) -> Vec<Arc<str>> {
         let counter = format!("added={}", self.counter).into();
         labels::others(record)
+            .filter(|label| self.is_published || Drain::from_label(label).is_none())
             .chain(labels::encode(&self.spec))
             .chain([counter])
             .collect()

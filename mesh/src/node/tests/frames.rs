@@ -5,7 +5,7 @@ use covey_crdt::timestamp::{Hlc, Timestamp};
 use serde_bytes::ByteBuf;
 
 use super::*;
-use crate::limits::{SEQ_MAX, WIRE_VERSION};
+use crate::limits::{PULL_LOGS_MAX, SEQ_MAX, WIRE_VERSION};
 use crate::version_vector::encode_positions;
 use crate::wire::{Exchange, Ops, Pull};
 
@@ -55,12 +55,14 @@ fn a_malformed_frame_closes_its_link_and_changes_nothing() {
     let good = pull(vec![0; 24]).encode();
     let trailing = [&good[..], &[0]].concat();
     let half_a_row = pull(vec![0; 23]).encode().to_vec();
+    let too_many_logs = pull(vec![0; 24 * (PULL_LOGS_MAX + 1)]).encode().to_vec();
     for frame in [
         vec![],
         vec![1],
         good[..good.len() - 1].to_vec(),
         trailing,
         half_a_row,
+        too_many_logs,
     ] {
         let mut net = Net::mesh(&["a", "b"]);
         let before = net.nodes[0].replica().digest();

@@ -1,4 +1,4 @@
-//! I22: a fault of the mesh never removes a worker that a running gateway lists.
+//! I22: a fault of the mesh never removes a worker or ends its drain.
 //!
 //! A removal discards the worker's coverage and drain, and raises its incarnation. Every removal that a gateway writes
 //! is compared with the worker lists that the gateways were really given. The check of I5 rejects all other
@@ -55,10 +55,12 @@ impl WorkerList {
     }
 }
 
-/// The circumstances in which a gateway removed a worker without an operator's command.
+/// The circumstances in which a gateway removed a worker or its drain without an operator's command.
 pub(crate) struct Removal<'a> {
     pub(crate) gateway: usize,
     pub(crate) worker: &'a WorkerId,
+    /// What the worker has lost, for the message.
+    pub(crate) what: &'static str,
     /// The gateway's evidence, if it has any.
     pub(crate) dropped: Option<&'a Dropped>,
     /// The running gateways that list the worker.
@@ -68,20 +70,27 @@ pub(crate) struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Reports a gateway that lists the worker, unless the remover has evidence that this gateway never disputed.
+    /// Reports a removal without evidence, or with evidence that a running gateway disputes.
     pub(crate) fn check(&self) -> Option<Violation> {
         if self.remaining_workers >= CROWDED_WORKERS {
             return None;
         }
 
-        let (lister, _) = self.listers.iter().find(|lister| {
-            self.dropped
-                .is_none_or(|dropped| dropped.disputed_by.contains(lister))
-        })?;
-        let message = format!(
-            "gw-{} removed {}, although gw-{lister} lists it",
-            self.gateway, self.worker
-        );
+        let objection = match self.dropped {
+            None => "it has not seen that worker leave its zone".to_owned(),
+            Some(dropped) => {
+                let mut listers = self.listers.iter();
+                let (lister, _) = listers.find(|lister| dropped.disputed_by.contains(lister))?;
+                format!("gw-{lister} lists that worker")
+            }
+        };
+        let Self {
+            gateway,
+            worker,
+            what,
+            ..
+        } = self;
+        let message = format!("gw-{gateway} removed the {what} of {worker}, although {objection}");
         Some(Violation::new("I22", message))
     }
 }
@@ -95,6 +104,7 @@ mod tests {
         let removal = Removal {
             gateway: 0,
             worker: &worker(0),
+            what: "record",
             dropped: list.dropped.get(&worker(0)),
             listers: listers.to_vec(),
             remaining_workers: 7,
@@ -106,7 +116,7 @@ mod tests {
     fn removing_a_listed_worker_needs_undisputed_evidence_from_its_own_zone() {
         let peer = (1, 0);
         let mut list = WorkerList::default();
-        assert!(!is_violation(&list, &[]));
+        assert!(is_violation(&list, &[]), "its gateways may have crashed");
 
         list.remove(&worker(0), true, 1);
         assert!(is_violation(&list, &[peer]), "it was never listed");

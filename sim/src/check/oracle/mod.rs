@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_crdt::change::HolderKey;
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
-use covey_crdt::op::Op;
+use covey_crdt::op::{Op, WorkerUpdate};
 use covey_crdt::timestamp::Timestamp;
 use covey_mesh::node::Node;
 
@@ -122,11 +122,11 @@ impl Oracle {
     }
 
     /// Records the ops that `node` has written since the last call. `process` is 0, or the number that
-    /// [`Self::copy_process`] assigned to a clone. Returns the workers that these ops remove.
+    /// [`Self::copy_process`] assigned to a clone. Returns those ops that update a worker's record.
     ///
     /// # Panics
     /// Panics if the node trimmed an op from its log before the op was recorded.
-    pub fn record_process(&mut self, node: &Node, process: u32) -> Vec<WorkerId> {
+    pub fn record_process(&mut self, node: &Node, process: u32) -> Vec<WorkerUpdate> {
         let replica_id = node.replica_id();
         let last_seq = node.vector().seq(replica_id);
         if last_seq == 0 {
@@ -146,14 +146,14 @@ impl Oracle {
             "local ops should be recorded when they are written"
         );
 
-        let mut removed = Vec::new();
+        let mut updates = Vec::new();
         for (seq, op) in new_ops {
-            if is_removal(&op) {
-                removed.push(op.worker().clone());
+            if let Op::Worker(update) = &op {
+                updates.push(update.clone());
             }
             self.record_op(replica_id, process, seq, op);
         }
-        removed
+        updates
     }
 
     /// Adds an op to its worker's history and its writer's log, and notes whether it makes the worker uncertain.
