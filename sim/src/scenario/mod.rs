@@ -17,6 +17,7 @@ pub mod presets;
 mod serving;
 mod zone;
 
+use covey_crdt::limits::TOMBSTONES_MAX;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
 
@@ -302,6 +303,18 @@ impl Plan {
         !self.offsets_ms.is_empty()
             || !self.drifts_ppm.is_empty()
             || self.events.iter().any(changes_clock)
+    }
+
+    /// Returns whether replicas may have to drop tombstones, because the plan lowers their limit or its deployments
+    /// replace more workers than that.
+    pub(crate) fn may_cut_tombstones(&self) -> bool {
+        let mut replaced = 0;
+        for event in &self.events {
+            if let Fault::Deploy { count, .. } = event.fault {
+                replaced += count;
+            }
+        }
+        self.sizes.tombstones < TOMBSTONES_MAX || replaced > TOMBSTONES_MAX
     }
 
     /// Returns whether the gateways connect to each other.

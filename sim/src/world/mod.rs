@@ -232,7 +232,7 @@ impl World {
         }
 
         let seed = plan.seed;
-        let cuts_tombstones = plan.sizes.tombstones < covey_crdt::limits::TOMBSTONES_MAX;
+        let cuts_tombstones = plan.may_cut_tombstones();
         let mut world = Self {
             now_us: 0,
             queue: EventQueue::new(Random::new(seed, "ties")),
