@@ -55,6 +55,7 @@ fn a_joining_gateway_refuses_to_be_a_donor_r7() {
         &Message::RepairRequest(RepairRequest {
             session: 7,
             request,
+            wants_content: true,
             resend_content: false,
         }),
     );

@@ -63,6 +63,44 @@ fn a_peer_that_crashes_during_a_transfer_is_replaced() {
     assert_eq!(position(&net, joined), Some(9));
 }
 
+/// Hazard: the subscriber repeats its request every few seconds, and each one restarts the transfer.
+#[test]
+fn a_hand_off_finishes_on_a_slow_link() {
+    let mut net = mesh(&["a", "b", "c"]);
+    let publisher = with(&net, Role::Publisher)[0];
+    let other = with(&net, Role::Off)[0];
+    let report = FeedReport {
+        health: FeedHealth::Exact,
+        ..FeedReport::default()
+    };
+    let worker = worker();
+    let reported = Local::FeedReport {
+        worker: worker.clone(),
+        report,
+    };
+    net.input(publisher, Input::Local(reported));
+    net.run(1_500);
+
+    let state = Some(Bytes::from(vec![7; 3 * TRANSFER_CHUNK_BYTES]));
+    let request = Local::RequestHandOff {
+        worker: worker.clone(),
+    };
+    let export = Local::HandOff {
+        to: net.replica_id(other),
+        worker: worker.clone(),
+        state: state.clone(),
+    };
+    net.slow_ms.insert((publisher, other, Class::Repair), 8_000);
+    for _ in 0..13 {
+        net.input(other, Input::Local(request.clone()));
+        net.run(10);
+        net.input(publisher, Input::Local(export.clone()));
+        net.run(2_000);
+    }
+
+    assert!(net.commands[other].contains(&FeedCommand::HandedOff { worker, state }));
+}
+
 #[test]
 fn a_new_subscriber_receives_the_state_of_another_one_or_the_reply_that_there_is_none() {
     let mut net = mesh(&["a", "b", "c"]);
