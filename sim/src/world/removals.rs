@@ -34,11 +34,17 @@ impl World {
                 }
             }
             Local::Labelled { worker, labels } if labels.is_empty() => {
-                if let Some(index) = self.worker_ids.number(worker) {
-                    self.engines[index].is_undrain_ordered = true;
-                }
+                self.record_label_order(worker)
             }
+            // The new incarnation repeats the worker's labels, which may be empty.
+            Local::RaiseIncarnation { worker } => self.record_label_order(worker),
             _ => {}
+        }
+    }
+
+    fn record_label_order(&mut self, worker: &WorkerId) {
+        if let Some(index) = self.worker_ids.number(worker) {
+            self.engines[index].is_undrain_ordered = true;
         }
     }
 

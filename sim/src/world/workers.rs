@@ -40,7 +40,7 @@ pub(super) struct Engine {
     pub(super) is_removed: bool,
     /// Whether a gateway has ever been told to remove the worker.
     pub(super) is_removal_ordered: bool,
-    /// Whether an operator has ever ended the worker's drain.
+    /// Whether an operator has ever given a command that can leave the worker without labels.
     pub(super) is_undrain_ordered: bool,
     /// Whether the worker has ever flapped or been removed, which exempts it from incarnation checks.
     pub(super) is_disturbed: bool,

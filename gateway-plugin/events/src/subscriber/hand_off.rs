@@ -48,6 +48,8 @@ pub(super) struct HandOff {
     deadline: MonoTime,
     /// When to ask again, after a response without a state.
     retry_at: Option<MonoTime>,
+    /// Whether any response has arrived. Until then, the state may be on its way over a slow link.
+    is_answered: bool,
 }
 
 impl HandOff {
@@ -155,6 +157,7 @@ impl Subscriber {
                 reason,
                 deadline: now.plus_ms(HAND_OFF_TIMEOUT_MS),
                 retry_at: None,
+                is_answered: false,
             });
             self.outputs.push_back(Output::RequestHandOff);
         }
@@ -165,6 +168,8 @@ impl Subscriber {
         let Some(mut hand_off) = self.hand_off.take() else {
             return;
         };
+        hand_off.is_answered = true;
+
         let Some(bytes) = state else {
             hand_off.retry_at = Some(now.plus_ms(RETRY_DELAY_MS));
             self.on_hand_off_failed(now, hand_off);
@@ -242,7 +247,8 @@ impl Subscriber {
     /// state.
     ///
     /// The publisher must keep the feed moving, so it normally proceeds alone. A standby keeps asking for as long as
-    /// the feed includes every batch that it has received, because its own generation would only lose blocks.
+    /// the feed includes every batch that it has received, because its own generation would only lose blocks. It also
+    /// waits for a transfer in progress: on a saturated link, a new generation would only delay the feed further.
     fn on_hand_off_failed(&mut self, now: MonoTime, hand_off: HandOff) {
         let received_position = self.position.max(self.buffer.end());
         let feed_position = self.feed_position();
@@ -266,7 +272,7 @@ impl Subscriber {
         }
 
         let is_feed_behind = feed_position.is_none_or(|position| position < received_position);
-        if is_publisher || is_feed_behind {
+        if is_publisher || (is_feed_behind && hand_off.is_answered) {
             self.continue_without_hand_off(now, hand_off.reason);
         } else if has_time_left {
             self.hand_off = Some(hand_off);
