@@ -78,7 +78,7 @@ pub const LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub const FEED_LOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How many evicted blocks the chain store keeps, in case ops in transit refer to them. A small store keeps fewer.
 pub const UNUSED_BLOCKS_MAX: u64 = 1 << 20;
-/// How long applied ops are retained.
+/// How long applied ops are retained, unless a peer is catching up.
 pub const LOG_AGE_MS: u64 = 120_000;
 /// The buffer size for received ops that cannot be applied yet. Gateway logs and feeds each have one buffer.
 pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;

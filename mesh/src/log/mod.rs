@@ -417,8 +417,15 @@ impl Logs {
         let sizes = &ctx.sizes;
         let feed_log_bytes = sizes.log_bytes.min(FEED_LOG_BYTES_MAX);
 
-        self.gateways
-            .trim(ctx.now, sizes.log_bytes, sizes.log_age_ms);
+        // A repair on a slow link can outlast the age limit. The peer needs the ops from that time afterwards, or it
+        // would have to start another repair.
+        let log_age_ms = if self.has_peer_catching_up() {
+            u64::MAX
+        } else {
+            sizes.log_age_ms
+        };
+
+        self.gateways.trim(ctx.now, sizes.log_bytes, log_age_ms);
         self.feeds.trim(ctx.now, feed_log_bytes, sizes.log_age_ms);
         self.release_staged(ctx.now);
     }

@@ -267,9 +267,9 @@ impl Logs {
 
         // A log that has advanced can be pulled again right away, even if its new ops are still held.
         let pull = self.pulls.outstanding.remove(&from).unwrap_or_default();
-        for (writer, position) in pull.gateways {
-            if self.gateways.is_held(&writer, &(position + 1)) {
-                self.gateways.set_pulled_at(&writer, None);
+        for (writer, position) in &pull.gateways {
+            if self.gateways.is_held(writer, &(position + 1)) {
+                self.gateways.set_pulled_at(writer, None);
             }
         }
 
@@ -280,10 +280,14 @@ impl Logs {
             }
         }
 
+        // On a slow link, a repair can move a log past the requested position before the reply arrives. The peer may
+        // well retain the ops that follow the new position.
+        let requested: BTreeMap<ReplicaId, u64> = pull.gateways.into_iter().collect();
         let replica_ids = gateway_heads
             .into_iter()
             .filter(|(writer, peer_head)| *peer_head > self.vector.seq(*writer))
             .map(|(writer, _)| writer)
+            .filter(|writer| requested.get(writer) >= Some(&self.vector.seq(*writer)))
             .collect();
         let feeds = feed_heads
             .into_iter()

@@ -227,6 +227,11 @@ impl Logs {
         }
     }
 
+    pub(super) fn has_peer_catching_up(&self) -> bool {
+        let mut cursors = self.push_queue.cursors.values();
+        cursors.any(|cursor| cursor.is_catching_up)
+    }
+
     /// Schedules a push after the batching delay. Needed when soft state changes or a peer becomes writable.
     pub(crate) fn schedule_push(&mut self, now: MonoTime) {
         self.push_queue.schedule(now.plus_ms(PUSH_DELAY_MS));

@@ -3,6 +3,7 @@
 use super::content::hashes_sent_to;
 use super::*;
 use crate::limits::{BULK_FRAME_MS_MAX, REPAIR_TIMEOUT_MS};
+use crate::observe::mesh_event::RepairReason;
 
 fn count_sent(net: &Net, from: usize, is_counted: impl Fn(&Message) -> bool) -> usize {
     let sent = net.sent.iter().filter(|(sender, ..)| *sender == from);
@@ -214,4 +215,71 @@ fn ops_that_are_still_being_pushed_are_not_pulled() {
     net.run(1_000);
 
     assert_eq!((net.blocks(2), hashes_sent_to(&net, 2)), (1_000, 1_000));
+}
+
+/// Returns a mesh whose last gateway has been cut off for longer than the others retain their ops.
+fn with_trimmed_logs(names: &[&str]) -> Net {
+    let sizes = Sizes {
+        log_age_ms: 3_000,
+        ..Sizes::default()
+    };
+    let mut net = Net::mesh_of(names, sizes);
+    net.probe(0, "t");
+    net.run(50);
+
+    let behind = names.len() - 1;
+    for writer in 0..behind {
+        net.cut(writer, behind);
+    }
+    for writer in 0..behind {
+        let first_hash = writer as u64 * 100;
+        net.place(writer, first_hash..first_hash + 100);
+    }
+    net.run(5_000);
+
+    for writer in 0..behind {
+        net.place(writer, [1 << 20]);
+    }
+    net.run(1_000);
+    net
+}
+
+fn sessions_for_trimmed_logs(net: &Net, nth: usize) -> usize {
+    net.count(nth, |event| {
+        matches!(event, MeshEvent::RepairStarted { reason, .. } if *reason == RepairReason::Trimmed)
+    })
+}
+
+/// Hazard: a peer's late report that it has trimmed the log starts another session, although the first closed the gap.
+#[test]
+fn a_gap_that_a_session_has_closed_starts_no_second_session() {
+    let mut net = with_trimmed_logs(&["a", "b", "behind"]);
+    net.slow_ms.insert((1, 2, Class::Repair), 2_000);
+    net.link(0, 2);
+    net.run(5);
+    net.link(1, 2);
+
+    for turn in 1..=50 {
+        net.place(1, 1_000..1_000 + turn);
+        net.run(100);
+    }
+    net.run_until(10_000, |net| net.is_equal(0, 2));
+
+    assert_eq!(sessions_for_trimmed_logs(&net, 2), 1);
+}
+
+/// Hazard: the ops that are written during a slow session expire before it ends, so that it is followed by another.
+#[test]
+fn a_session_that_outlasts_the_logs_is_followed_by_a_pull() {
+    let mut net = with_trimmed_logs(&["a", "behind"]);
+    net.slow_ms.insert((0, 1, Class::Repair), 4_000);
+    net.link(0, 1);
+
+    for turn in 1..=300 {
+        net.place(0, 1_000..1_000 + turn);
+        net.run(100);
+    }
+    net.run_until(10_000, |net| net.is_equal(0, 1));
+
+    assert_eq!(sessions_for_trimmed_logs(&net, 1), 1);
 }
