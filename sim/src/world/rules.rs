@@ -88,7 +88,8 @@ impl World {
         };
 
         // A node cannot write the reset in these states.
-        if node.clock() == ClockState::Ahead || node.phase() == Phase::Joining {
+        let is_member = node.phase() != Phase::Joining && !self.is_leaving(slot);
+        if node.clock() == ClockState::Ahead || !is_member {
             return;
         }
 
