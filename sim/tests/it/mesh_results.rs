@@ -94,13 +94,13 @@ fn no_delay_is_shorter_than_the_network_allows_even_with_wrong_clocks() {
 
 #[test]
 fn the_engines_block_size_determines_the_traffic_for_token_ids_and_kv_events_but_not_for_text() {
-    // Returns how many times as much a gateway sends as it would with 64-token blocks.
+    // Returns how many times as large a gateway's updates are as they would be with 64-token blocks.
     let growth = |keys: &str, block_size: &str| {
         let [small, large] = [block_size, "engine.block_tokens = 64"].map(|block_size| {
             let mut comparison = run(&[LOAD, WINDOW, keys, block_size]);
-            comparison.methods.remove(0).mean.gateway.unwrap()
+            comparison.methods.remove(0).mean.mesh.unwrap().whole
         });
-        small.sent_bytes_per_s / large.sent_bytes_per_s
+        small.bytes_per_s_by_kind.updates / large.bytes_per_s_by_kind.updates
     };
 
     let token_ids = growth("compare = ['covey']\nworkload.token_ids = true", "");

@@ -40,9 +40,10 @@ impl Traffic {
     }
 }
 
-/// Cuts the link for `cut`, and checks that the gateways catch up without suspecting each other or closing the link.
+/// Cuts the link for `cut`, and checks that the gateways catch up without closing it. Returns whether one of them
+/// suspected the other in the meantime.
 #[expect(clippy::print_stdout, reason = "the times are worth comparing")]
-async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) {
+async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) -> bool {
     let mut world = World::with_gateways(1, paths, 2);
     world
         .until("a mesh", Duration::from_secs(30), World::agrees)
@@ -63,6 +64,7 @@ async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) {
     network.restore_all();
 
     let mut has_met = [false; 2];
+    let mut was_suspected = false;
     while !traffic.has_caught_up() {
         traffic.step().await;
 
@@ -74,12 +76,16 @@ async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) {
         );
         for (process, has_met) in world.running().zip(&mut has_met) {
             let is_peer_live = process.mesh.metrics().members_live > 0;
-            assert!(is_peer_live || !*has_met, "suspected: {}", world.describe());
-            *has_met = is_peer_live;
+            was_suspected |= *has_met && !is_peer_live;
+            *has_met |= is_peer_live;
+
+            let is_closed = *has_met && process.linked().is_empty();
+            assert!(!is_closed, "closed: {}", world.describe());
         }
     }
 
     println!("healed after {:?}", traffic.world.elapsed() - cut_ends);
+    was_suspected
 }
 
 mod slow {
@@ -92,7 +98,8 @@ mod slow {
             bytes_per_s: Some(500_000),
             ..Paths::healthy()
         };
-        run(heal(paths, 490, Duration::from_secs(20)));
+        let was_suspected = run(heal(paths, 490, Duration::from_secs(20)));
+        assert!(!was_suspected);
     }
 
     /// Packet loss keeps the congestion window small, and each gateway misses 3.3 MB.
@@ -103,10 +110,12 @@ mod slow {
             loss_permille: 5,
             ..Paths::healthy()
         };
-        run(heal(paths, 120, Duration::from_secs(60)));
+        let was_suspected = run(heal(paths, 120, Duration::from_secs(60)));
+        assert!(!was_suspected);
     }
 
-    /// The cut outlasts the logs, so the gateways need a repair session, whose replies take seconds.
+    /// The cut outlasts the logs, so the gateways need a repair session, whose replies take seconds. QUIC's initial
+    /// congestion window overruns a link this thin, so a peer can be suspected until the losses are recovered.
     #[test]
     fn a_repair_finishes_on_a_thin_link() {
         let paths = Paths {
