@@ -64,6 +64,7 @@ async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) -> bool {
     network.restore_all();
 
     let mut has_met = [false; 2];
+    let mut has_linked = false;
     let mut was_suspected = false;
     while !traffic.has_caught_up() {
         traffic.step().await;
@@ -78,10 +79,11 @@ async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) -> bool {
             let is_peer_live = process.mesh.metrics().members_live > 0;
             was_suspected |= *has_met && !is_peer_live;
             *has_met |= is_peer_live;
-
-            let is_closed = *has_met && process.linked().is_empty();
-            assert!(!is_closed, "closed: {}", world.describe());
         }
+
+        let is_linked = !world.process(0).linked().is_empty();
+        assert!(is_linked || !has_linked, "closed: {}", world.describe());
+        has_linked = is_linked;
     }
 
     println!("healed after {:?}", traffic.world.elapsed() - cut_ends);

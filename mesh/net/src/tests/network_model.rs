@@ -18,6 +18,8 @@ const GATEWAYS: usize = 3;
 const UPDATES: u64 = 2_400;
 const UPDATES_PER_S: u64 = 120;
 const BLOCKS_MAX: u64 = 32;
+/// With heavy loss, QUIC's p99 varies by a factor of two between runs, so one run is not enough.
+const QUIC_RUNS: u64 = 4;
 
 #[derive(Clone, Copy, Debug)]
 struct Case {
@@ -32,19 +34,19 @@ struct Propagation {
     p99: f64,
 }
 
-async fn over_quic(case: Case) -> Propagation {
+async fn over_quic(case: Case, seed: u64) -> Propagation {
     let paths = Paths {
         delay_us: case.delay_ms * 1_000,
         loss_permille: case.loss_percent * 10,
         ..Paths::healthy()
     };
-    let mut world = World::with_gateways(1, paths, GATEWAYS);
+    let mut world = World::with_gateways(seed, paths, GATEWAYS);
     world
         .until("a mesh", Duration::from_secs(30), World::agrees)
         .await;
     sleep(Duration::from_secs(6)).await;
 
-    let mut random = Random::new(1, "updates");
+    let mut random = Random::new(seed, "updates");
     for _ in 0..UPDATES {
         assert!(world.place(random.index(GATEWAYS), random.between(1, BLOCKS_MAX)));
         sleep(Duration::from_secs_f64(
@@ -61,6 +63,16 @@ async fn over_quic(case: Case) -> Propagation {
         let delays = process.mesh.metrics().propagation_ms;
         mean.p50 += delays.p50 as f64 / GATEWAYS as f64;
         mean.p99 += delays.p99 as f64 / GATEWAYS as f64;
+    }
+    mean
+}
+
+fn mean_over_quic(case: Case) -> Propagation {
+    let mut mean = Propagation { p50: 0.0, p99: 0.0 };
+    for seed in 1..=QUIC_RUNS {
+        let delays = run(over_quic(case, seed));
+        mean.p50 += delays.p50 / QUIC_RUNS as f64;
+        mean.p99 += delays.p99 / QUIC_RUNS as f64;
     }
     mean
 }
@@ -105,7 +117,7 @@ fn check_agreement() {
                 delay_ms,
                 loss_percent,
             };
-            let real = run(over_quic(case));
+            let real = mean_over_quic(case);
             let model = simulated(case);
             println!("{case:?}: QUIC {real:.0?}, simulated {model:.0?}");
 
