@@ -45,7 +45,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "piece-without-target",
-        seed: Some(24),
+        seed: Some(42),
         description: "P5 off: the pieces of a dirty donor contain its vector but not its target, so the receiver \
             is marked clean too early",
     },
@@ -125,7 +125,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "held-counted",
-        seed: Some(1),
+        seed: Some(3),
         description: "the vector counts held ops, so they are considered applied but never take effect",
     },
     Mutant {
@@ -135,7 +135,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "adopts-v-end",
-        seed: Some(10),
+        seed: Some(0),
         description: "a session adopts the vector that the donor has at its end, so ops that the donor applied \
             during the session are lost",
     },
@@ -168,7 +168,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "trimmed-unsaid",
-        seed: Some(16),
+        seed: Some(15),
         description: "a pull for ops that are no longer retained is not answered, so no session starts",
     },
     Mutant {
@@ -199,7 +199,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "vector-jumps-back",
-        seed: Some(0),
+        seed: Some(4),
         description: "the vector adopted after a session replaces the local one even where the local one is ahead",
     },
     Mutant {
@@ -261,7 +261,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "peers-use-every-worker",
-        seed: Some(6209),
+        seed: Some(311),
         description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
     },
     Mutant {
