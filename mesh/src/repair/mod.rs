@@ -541,7 +541,12 @@ impl Repair {
             return session.defer_until(retry_at);
         }
 
-        // Otherwise, switching donors loses nothing. If trimmed ops are missing, try another peer right away.
+        // A routine session is still due, and must not wait for another period.
+        if session.reason == RepairReason::Periodic {
+            self.next_periodic_at = Some(retry_at);
+        }
+
+        // Switching donors loses nothing. If trimmed ops are missing, try another peer right away.
         self.session = None;
         members.avoid_donor(from, retry_at);
         self.busy_donors.insert(from);

@@ -254,6 +254,12 @@ fn sessions_for_trimmed_logs(net: &Net, nth: usize) -> usize {
 #[test]
 fn a_gap_that_a_session_has_closed_starts_no_second_session() {
     let mut net = with_trimmed_logs(&["a", "b", "behind"]);
+
+    // The donor lacks this op, so the report names a head that is still ahead after the session.
+    net.cut(0, 1);
+    net.place(1, [1 << 21]);
+    net.run(50);
+
     net.slow_ms.insert((1, 2, Class::Repair), 2_000);
     net.link(0, 2);
     net.run(5);

@@ -144,7 +144,8 @@ fn logs_that_wait_for_the_same_chain_do_not_multiply_its_requests() {
     for nth in 0..2 {
         let seq = net.seq(nth, nth);
         let op = net.nodes[nth].own_ops(seq).pop().expect("the last op").1;
-        let (replica_id, ops) = (net.replica_id(nth).into(), vec![bare_row(&op)]);
+        let replica_id = net.replica_id(nth).into();
+        let ops = vec![bare_row(&op)];
         net.deliver(
             0,
             2,
@@ -175,7 +176,8 @@ fn content_that_its_sender_no_longer_has_comes_from_another_peer() {
     // The op arrives from a gateway that is gone when its content is requested.
     let seq = net.seq(0, 0);
     let op = net.nodes[0].own_ops(seq).pop().expect("the last op").1;
-    let (replica_id, ops) = (net.replica_id(0).into(), vec![bare_row(&op)]);
+    let replica_id = net.replica_id(0).into();
+    let ops = vec![bare_row(&op)];
     net.freeze(0);
     net.deliver(
         0,
