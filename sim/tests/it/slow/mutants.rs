@@ -114,8 +114,10 @@ fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
             .map(|(at_ms, fault)| Event { at_ms, fault })
             .collect();
     };
-    assert_eq!(under_load(None, clone, 20, lost), 0);
-    assert!(under_load(Some("no-periodic-repair"), clone, 20, lost) > 5);
+
+    // Without sessions, the clone fetches block hashes for a few seconds, and `lost` skips what it has yet to apply.
+    assert_eq!(under_load(None, clone, 22, lost), 0);
+    assert!(under_load(Some("no-periodic-repair"), clone, 22, lost) > 5);
 }
 
 /// P16: of two processes with one replica ID, one takes a new replica ID.
