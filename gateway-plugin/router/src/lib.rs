@@ -51,7 +51,7 @@ pub use self::mesh::{
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;
 pub use self::rejection::Rejection;
-pub use self::request::{Dispatch, ENGINE_START_MAX, Lease, is_client_retry, session};
+pub use self::request::{Dispatch, ENGINE_START_MAX, Lease, Stall, is_client_retry, session};
 pub use self::router::Router;
 pub use self::scheduler::QueueLengths;
 pub use self::scoring::{

@@ -21,6 +21,7 @@ mod routing;
 mod scenarios;
 mod sizing;
 mod slow;
+mod stalls;
 mod steady_state;
 mod swarm;
 mod tasks;

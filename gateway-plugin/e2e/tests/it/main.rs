@@ -71,6 +71,7 @@ mod settings;
 mod simulated_engines;
 mod slow;
 mod sources;
+mod stalls;
 mod streaming;
 mod tokens;
 mod trace;

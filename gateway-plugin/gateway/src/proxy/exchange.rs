@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use super::body::{ClientBody, Response};
 use super::connection::ResponseBody;
+use super::context::RequestContext;
 use super::keep_alive::KeepAlive;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
@@ -32,6 +33,7 @@ use super::upstream::Upstream;
 use super::websocket;
 use crate::http::fault::Fault;
 use crate::http::headers;
+use crate::http::upload::Upload;
 
 /// Maximum bytes held back before the first token. Beyond this, the attempt is committed anyway.
 const HELD_BYTES_MAX: usize = 1 << 20;
@@ -86,6 +88,14 @@ enum Payload {
     Upgraded { client: OnUpgrade, worker: Upgraded },
 }
 
+/// The properties of a request that decide how long its response is held back.
+#[derive(Clone, Copy)]
+struct Holding {
+    api: Option<Api>,
+    is_repeatable: bool,
+    has_first_token_timeout: bool,
+}
+
 /// An error before the commit point.
 struct AttemptError {
     /// Reported to the observer, which decides from it whether the worker is to blame.
@@ -117,10 +127,10 @@ impl AttemptError {
 }
 
 /// Sends the request to the observer's worker. Returns at the commit point with a response that relays the rest, or
-/// earlier if the worker fails, appears dead or misses the first-token timeout.
+/// earlier if the worker fails, appears dead, is replaced after a stall, or misses the first-token timeout.
 pub(super) async fn exchange(
-    upstream: &Upstream,
-    dispatch: &Dispatch,
+    context: &RequestContext,
+    dispatch: &mut Dispatch,
     outgoing: &Outgoing,
     mut prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
@@ -134,11 +144,20 @@ pub(super) async fn exchange(
             None => pending().await,
         }
     };
+    let holding = Holding {
+        api: dispatch.request().api,
+        is_repeatable: dispatch.request().is_repeatable,
+        has_first_token_timeout: timeout.is_some(),
+    };
+    let upstream = &context.frontend.upstream;
+    // This attempt is about to consume a streamed body.
+    let is_replayable = matches!(outgoing.body, Upload::Whole(_));
+
     let started = tokio::select! {
         biased;
-        started = run_until_commit(upstream, dispatch, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
-        () = silence.expired_with(|worker| dispatch.patience(worker)) => {
-            Err(AttemptError::new(Fault::Silent, "the worker sent nothing and did not respond to probes"))
+        started = run_until_commit(upstream, holding, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
+        detail = silence.abandoned(dispatch, &context.in_flight, is_replayable) => {
+            Err(AttemptError::new(Fault::Silent, detail))
         }
         () = timed_out => {
             let detail = "the worker sent no token within limits.first_token_timeout";
@@ -202,7 +221,7 @@ pub(super) async fn exchange(
 /// Sends the request and reads the response up to the commit point.
 async fn run_until_commit(
     upstream: &Upstream,
-    dispatch: &Dispatch,
+    holding: Holding,
     outgoing: &Outgoing,
     mut prefilled: Option<&mut Prefilled>,
     observer: &mut Observer,
@@ -257,7 +276,7 @@ async fn run_until_commit(
     observer.on_headers(status, &head.headers);
     let payload = tokio::select! {
         biased;
-        payload = hold_until_output(dispatch, &head, first_chunk, body, observer) => payload?,
+        payload = hold_until_output(holding, &head, first_chunk, body, observer) => payload?,
         () = prefill_failure(prefilled) => return Err(AttemptError::transfer(Fault::Transfer)),
     };
     Ok((head, payload))
@@ -266,23 +285,22 @@ async fn run_until_commit(
 /// Buffers the response body until its first output or error, or until it may no longer be held back. `next` is a chunk
 /// that has already been read, or `None` if the body has ended.
 async fn hold_until_output(
-    dispatch: &Dispatch,
+    holding: Holding,
     head: &Parts,
     mut next: Option<Bytes>,
     mut body: ResponseBody,
     observer: &mut Observer,
 ) -> Result<Payload, AttemptError> {
-    let request = dispatch.request();
     let is_event_stream = headers::is_event_stream(&head.headers);
     // Requests that cannot be repeated (background responses, server-side tools) need their early events. Unless a
     // first-token timeout is set, they are only held until the first chunk, which would reveal a refusal.
     let holds_events =
-        (is_event_stream && request.is_repeatable) || dispatch.first_token_timeout().is_some();
+        (is_event_stream && holding.is_repeatable) || holding.has_first_token_timeout;
     let mut held = Vec::new();
     let mut memory = observer.memory();
     let refusals = observer.worker().description().engine.refusals;
     let may_reject_after_role_chunk =
-        is_event_stream && request.api == Some(Api::Chat) && refusals.can_be_empty;
+        is_event_stream && holding.api == Some(Api::Chat) && refusals.can_be_empty;
 
     while let Some(data) = &mut next {
         if may_reject_after_role_chunk && !data.is_empty() {
@@ -299,7 +317,7 @@ async fn hold_until_output(
 
         let awaits_output = observer.awaits_output() && (holds_events || held.is_empty());
         // Memory is charged in whole segments, rounded down.
-        let keep_holding = request.api.is_some()
+        let keep_holding = holding.api.is_some()
             && awaits_output
             && held.len() <= HELD_BYTES_MAX
             && memory.resize(held.len() / SEGMENT_BYTES * SEGMENT_BYTES);

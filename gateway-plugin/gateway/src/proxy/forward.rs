@@ -313,6 +313,7 @@ async fn route_request(
         match timeout(interval, &mut pending).await {
             Ok(response) => return response,
             Err(_) if queues_silently && context.in_flight.is_queued.load(Ordering::Relaxed) => {}
+            Err(_) if context.in_flight.is_stuck.load(Ordering::Relaxed) => {}
             Err(_) => break,
         }
     }
@@ -624,14 +625,7 @@ async fn attempt(
     }
 
     let observer = Observer::new(context, lease);
-    let exchanged = exchange(
-        &context.frontend.upstream,
-        dispatch,
-        outgoing,
-        prefilled.as_mut(),
-        observer,
-    )
-    .await;
+    let exchanged = exchange(context, dispatch, outgoing, prefilled.as_mut(), observer).await;
     Ok((exchanged, decision))
 }
 

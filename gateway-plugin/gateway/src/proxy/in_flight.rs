@@ -19,6 +19,8 @@ pub(super) struct InFlight {
     pub(super) exceeds_limit: bool,
     /// Whether the request is in a queue to which `limits.queue_timeout` applies.
     pub(super) is_queued: AtomicBool,
+    /// Whether the request is at a stalled worker and cannot be retried, so that it must get no keep-alives.
+    pub(super) is_stuck: AtomicBool,
     gauge: Gauge,
     _allocation: Allocation,
 }
@@ -36,6 +38,7 @@ impl InFlight {
             key,
             exceeds_limit: false,
             is_queued: AtomicBool::new(false),
+            is_stuck: AtomicBool::new(false),
             gauge,
             _allocation: allocation,
         }

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use covey::{Api, Dispatch, Failure, Lease, Rejection, Role, Transfer, WorkerSpec};
 use covey_prompt::{Object, Output};
 use covey_router::Decision;
-use covey_router::probes::Patience;
 use http_body_util::{BodyExt as _, Limited};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
@@ -30,6 +29,7 @@ use tracing::warn;
 use super::context::RequestContext;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
+use super::silence::UNREACHABLE;
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
@@ -309,16 +309,17 @@ async fn run_vllm_prefill(
             return Ok(None);
         };
 
-        let patience = dispatch.patience(lease.worker());
+        let time_left = dispatch.first_token_timeout().unwrap_or(Duration::MAX);
+        let observer = Observer::new(context, lease);
+        let mut silence = observer.silence_timeout();
         let sending = send(
             &context.frontend.upstream,
             request,
             original.outgoing.key_rejections(&spec),
-            Observer::new(context, lease),
-            patience,
+            observer,
+            silence.abandoned(dispatch, &context.in_flight, true),
             || true,
         );
-        let time_left = dispatch.first_token_timeout().unwrap_or(Duration::MAX);
         let Ok(result) = timeout(time_left, sending).await else {
             // The caller finds that no time is left for the decode worker either, and responds with 504.
             return Ok(None);
@@ -367,16 +368,15 @@ const fn is_invalid_request(failure: Failure) -> bool {
 /// Sends a request to a prefill worker and returns the response body.
 ///
 /// `key_rejections` are the statuses that mean the gateway's API key was rejected. A failure only counts against the
-/// worker if the result `is_needed` at that point.
+/// worker if the result `is_needed` at that point. `abandoned` completes with a log message to give up on the worker.
 async fn send(
     upstream: &Upstream,
     request: axum::http::Request<WorkerBody>,
     key_rejections: &[axum::http::StatusCode],
     mut observer: Observer,
-    patience: Patience,
+    abandoned: impl Future<Output = &'static str>,
     is_needed: impl Fn() -> bool,
 ) -> Result<Bytes, Failure> {
-    let mut silence = observer.silence_timeout();
     let exchange = async {
         let response = upstream.send(request).await;
         let (head, body) = response
@@ -388,9 +388,7 @@ async fn send(
     };
     let result = tokio::select! {
         result = exchange => result,
-        () = silence.expired_with(|_| patience) => {
-            Err((Fault::Silent, "the worker sent nothing and did not respond to probes".to_owned()))
-        }
+        detail = abandoned => Err((Fault::Silent, detail.to_owned())),
     };
 
     match result {
@@ -431,12 +429,17 @@ fn spawn_sglang_prefill(
     let (mut sender, receiver) = oneshot::channel();
     tokio::spawn(async move {
         let is_needed = || !sender.is_closed();
+        let mut silence = observer.silence_timeout();
+        let abandoned = async {
+            silence.expired_with(patience).await;
+            UNREACHABLE
+        };
         let result = send(
             &frontend.upstream,
             request,
             key_rejections,
             observer,
-            patience,
+            abandoned,
             is_needed,
         )
         .await;

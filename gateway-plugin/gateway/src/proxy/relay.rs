@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::connection::ResponseBody;
 use super::keep_alive::{KeepAlive, KeepAliveTimer};
 use super::observer::Observer;
-use super::silence::SilenceTimeout;
+use super::silence::{SilenceTimeout, UNREACHABLE};
 use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
@@ -280,10 +280,7 @@ impl State {
         }
 
         ready!(self.silence.poll_expired(cx));
-        Poll::Ready((
-            Fault::Silent,
-            "the worker sent nothing and did not respond to probes",
-        ))
+        Poll::Ready((Fault::Silent, UNREACHABLE))
     }
 
     /// Buffers whatever the worker has sent, until the memory budget is exhausted.

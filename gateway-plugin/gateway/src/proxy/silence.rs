@@ -1,23 +1,29 @@
-//! [`SilenceTimeout`] ends an attempt whose worker has become unreachable. The router makes that decision in
-//! [`check_silence`](covey_router::Probes::check_silence), and this module supplies the timer and sends the pings.
+//! [`SilenceTimeout`] ends an attempt whose worker has become unreachable or is stalled. The router makes these
+//! decisions in [`check_silence`](covey_router::Probes::check_silence) and [`Dispatch::poll_stall`], and this module
+//! supplies the timer and sends the pings.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use axum::http::Request;
 use axum::http::header::AUTHORIZATION;
 use covey::internal::lenient_timeout;
-use covey_router::Router;
 use covey_router::probes::{PING_PATH, PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
 use covey_router::workers::Worker;
+use covey_router::{Dispatch, Router, Stall};
 use tokio::time::Instant;
 
+use super::in_flight::InFlight;
 use super::upstream::Upstream;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
 use crate::http::timer::Timer;
+
+/// The log message for an attempt whose worker shows no sign of life.
+pub(super) const UNREACHABLE: &str = "the worker sent nothing and did not respond to probes";
 
 /// Expires when a request's worker shows no sign of life at all.
 pub(crate) struct SilenceTimeout {
@@ -56,10 +62,36 @@ impl SilenceTimeout {
         self.poll_with(cx, |_| Patience::UntilDead)
     }
 
-    /// Completes once the attempt should be abandoned. `patience` is consulted at every check, because the workers that
-    /// could take over come and go.
-    pub(super) async fn expired_with(&mut self, patience: impl Fn(&Worker) -> Patience) {
-        poll_fn(move |cx| self.poll_with(cx, &patience)).await;
+    /// Completes once the worker has been silent for as long as `patience` allows.
+    pub(super) async fn expired_with(&mut self, patience: Patience) {
+        poll_fn(|cx| self.poll_with(cx, |_| patience)).await;
+    }
+
+    /// Completes with a log message once an attempt without output should be abandoned, because its worker is
+    /// unreachable, or is stalled and `dispatch` has reserved another one.
+    pub(super) async fn abandoned(
+        &mut self,
+        dispatch: &mut Dispatch,
+        in_flight: &InFlight,
+        is_replayable: bool,
+    ) -> &'static str {
+        let is_stuck = ClearOnDrop(&in_flight.is_stuck);
+        poll_fn(|cx| {
+            // The patience is consulted at every check, because the workers that could take over come and go.
+            let expired = self.poll_with(cx, |worker| dispatch.patience(worker));
+            if expired.is_ready() {
+                return Poll::Ready(UNREACHABLE);
+            }
+
+            // The timer above wakes this task at least every `SILENCE_CHECK_DELAY`.
+            let stall = dispatch.poll_stall(&self.worker, is_replayable, cx);
+            is_stuck.0.store(stall == Stall::NoRetry, Ordering::Relaxed);
+            match stall {
+                Stall::Retry => Poll::Ready("the worker is stalled, so another one takes over"),
+                Stall::Wait | Stall::NoRetry => Poll::Pending,
+            }
+        })
+        .await
     }
 
     fn poll_with(
@@ -91,6 +123,15 @@ impl SilenceTimeout {
             let result = ping(&upstream, &worker, &router).await;
             router.probes().record_ping(&worker, result);
         });
+    }
+}
+
+/// Clears a flag however the attempt ends.
+struct ClearOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for ClearOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::frames::{CloseStatus, Frames};
 use super::observer::Observer;
-use super::silence::SilenceTimeout;
+use super::silence::{SilenceTimeout, UNREACHABLE};
 use crate::http::fault::Fault;
 use crate::lifecycle::SESSION_END_TIMEOUT;
 
@@ -122,7 +122,7 @@ async fn copy_observed(
             }
             len = worker.read(&mut buffer[..read_limit]) => len?,
             () = silence.expired() => {
-                observer.failed(Fault::Silent, &"the worker sent nothing and did not respond to probes");
+                observer.failed(Fault::Silent, &UNREACHABLE);
                 0
             }
         };

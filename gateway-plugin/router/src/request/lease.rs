@@ -919,6 +919,10 @@ impl Unsent {
         Self(lease.map(Box::new))
     }
 
+    pub(crate) const fn is_some(&self) -> bool {
+        self.0.is_some()
+    }
+
     pub(crate) fn take(&mut self) -> Option<Lease> {
         self.0.take().map(|lease| *lease)
     }

@@ -26,3 +26,4 @@ pub(crate) use self::dispatcher::Dispatcher;
 pub use self::dispatcher::ENGINE_START_MAX;
 pub use self::headers::{is_client_retry, session};
 pub use self::lease::Lease;
+pub use self::retry::Stall;

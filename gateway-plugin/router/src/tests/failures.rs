@@ -1,9 +1,10 @@
 //! Retries, the circuit breaker and the limits of the queue, in virtual time. No guess may harm a request (I20).
 
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 
 use super::pools::{advance, lease_at, now, poll, report, request};
 use super::*;
+use crate::Stall;
 use crate::engine::{Report, Requests};
 use crate::workers::Scope;
 
@@ -620,4 +621,56 @@ fn a_short_queue_timeout_keeps_slow_start() {
     });
     report(&router, "a", &gauges(0, 0, 1));
     assert_eq!(worker(&router, "a").concurrency_limit(), 12);
+}
+
+/// Starts a request on a fleet of two. Returns it with the names of its worker and of the other one.
+fn start_on_pair(fleet: &Fleet) -> (Dispatch, Lease, [&'static str; 2]) {
+    let mut dispatch = fleet.submit(Tenant::ANONYMOUS);
+    let lease = now(&mut dispatch).expect("a worker");
+    let names = if lease.worker().id().name() == "a" {
+        ["a", "b"]
+    } else {
+        ["b", "a"]
+    };
+    (dispatch, lease, names)
+}
+
+fn poll_stall(dispatch: &mut Dispatch, lease: &Lease, is_replayable: bool) -> Stall {
+    let cx = Context::from_waker(Waker::noop());
+    dispatch.poll_stall(lease.worker(), is_replayable, &cx)
+}
+
+#[test]
+fn no_request_moves_if_the_workers_of_a_paused_pool_stall_one_after_the_other() {
+    let fleet = Fleet::new(2);
+    let (mut dispatch, lease, [own, other]) = start_on_pair(&fleet);
+    for _ in 0..2 {
+        fleet.wait_ms(1_000);
+        report(&fleet.router, other, &gauges(2, 0, 1));
+    }
+    fleet.stall(own);
+
+    assert!(!worker(&fleet.router, other).health().is_stalled());
+    assert_eq!(poll_stall(&mut dispatch, &lease, true), Stall::Wait);
+    assert_eq!(poll_stall(&mut dispatch, &lease, false), Stall::Wait);
+
+    report(&fleet.router, other, &gauges(0, 0, 2));
+    assert_eq!(poll_stall(&mut dispatch, &lease, false), Stall::NoRetry);
+    assert_eq!(poll_stall(&mut dispatch, &lease, true), Stall::Retry);
+}
+
+#[test]
+fn leaving_a_stalled_worker_is_the_one_retry_of_a_started_request() {
+    let fleet = Fleet::new(3);
+    let mut dispatch = fleet.submit(Tenant::ANONYMOUS);
+    let first = now(&mut dispatch).expect("a worker");
+    fleet.stall(first.worker().id().name());
+
+    assert_eq!(poll_stall(&mut dispatch, &first, true), Stall::Retry);
+    assert!(dispatch.retry(first, Failure::Broken));
+    let second = now(&mut dispatch).expect("the reserved worker");
+    assert_eq!(second.decision().attempt, 2);
+
+    fleet.stall(second.worker().id().name());
+    assert_eq!(poll_stall(&mut dispatch, &second, true), Stall::NoRetry);
 }

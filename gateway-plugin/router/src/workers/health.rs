@@ -120,6 +120,12 @@ impl Health {
         self.is_stalled.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the engine has had requests without making progress, and has made none since. Unlike
+    /// [`Self::is_stalled`], this holds from the first such report, and still holds once the requests have left.
+    pub(crate) fn lacks_progress(&self) -> bool {
+        !self.history.lock().stalled_for.is_zero()
+    }
+
     /// Returns when this gateway last received an answer from the worker. Other gateways' results, failed probes and
     /// pings do not count.
     pub fn last_seen(&self) -> Instant {

@@ -470,18 +470,18 @@ impl World {
                 .clients
                 .named_tenant(&service.in_flight[&request_id].sent)
         };
-        for (&other, state) in &service.audit.requests {
-            let RequestState::Waiting {
-                node: waiting_at,
-                kind,
-                last_poll,
-                ..
-            } = *state
-            else {
-                continue;
+        for (&other, request) in &service.in_flight {
+            let (waiting_at, kind, last_poll) = match service.audit.requests.get(&other) {
+                Some(&RequestState::Waiting {
+                    node,
+                    kind,
+                    last_poll,
+                    ..
+                }) => (node, kind, last_poll),
+                _ if request.has_queued_retry() => (request.node, WaitList::Queue, 0),
+                Some(RequestState::Sent { .. }) | None => continue,
             };
 
-            let request = &service.in_flight[&other];
             let is_woken = request.exchange.as_ref().is_some_and(Exchange::is_woken);
             let is_counted =
                 (counted.includes_woken || !is_woken) && last_poll <= counted.until_poll;

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use covey_router::probes::{PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
-use covey_router::{Failure, Router, micros};
+use covey_router::{Failure, Router, Stall, micros};
 
 use super::super::World;
 use super::Signal;
@@ -81,16 +81,51 @@ impl World {
             let worker = connection.worker;
 
             if let Some(failure) = self.connection_failure(request_id, connection) {
-                self.service()
-                    .postponed
-                    .retain(|(other, _)| *other != request_id);
-                self.in_flight(request_id).replies_in_transit.clear();
-                self.cancel_job(request_id, worker);
-                self.reply(request_id, Reply::Failed(worker, failure));
+                self.close_connection(request_id, worker, failure);
             } else {
                 self.advance_connection(request_id);
             }
         }
+    }
+
+    /// Looks for requests at stalled workers, as often as the proxy does.
+    pub(super) fn poll_stalls(&mut self) {
+        if !self.now_us.is_multiple_of(micros(SILENCE_CHECK_DELAY)) {
+            return;
+        }
+
+        for request_id in self.requests_where(|request| request.connection.is_some()) {
+            self.poll_stall(request_id);
+        }
+    }
+
+    /// Cancels an attempt without output if its worker is stalled, and the router has reserved another one.
+    pub(super) fn poll_stall(&mut self, request_id: usize) {
+        let Some(request) = self.serving().in_flight.get(&request_id) else {
+            return;
+        };
+        let (node, Some(connection)) = (request.node, request.connection) else {
+            return;
+        };
+        if self.router(node).is_none() || self.has_output(request_id) {
+            return;
+        }
+
+        let exchange = self.in_flight(request_id).exchange.as_mut();
+        if exchange.is_some_and(|exchange| exchange.poll_stall() == Stall::Retry) {
+            self.increment_counter("request-left-stall");
+            self.close_connection(request_id, connection.worker, Failure::Broken);
+        }
+    }
+
+    /// Cancels a request's attempt at `worker`, discards the replies that are on their way, and reports the failure.
+    fn close_connection(&mut self, request_id: usize, worker: usize, failure: Failure) {
+        self.service()
+            .postponed
+            .retain(|(other, _)| *other != request_id);
+        self.in_flight(request_id).replies_in_transit.clear();
+        self.cancel_job(request_id, worker);
+        self.reply(request_id, Reply::Failed(worker, failure));
     }
 
     /// Delivers what is due on a request's connection, in either direction, unless its packets are being dropped.

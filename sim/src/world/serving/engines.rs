@@ -50,6 +50,8 @@ pub(super) struct Server {
     /// The current or most recent fault between each gateway and this worker.
     pub(super) disruptions: BTreeMap<usize, Disruption>,
     slowdown_percent: i64,
+    /// When the engine's current or most recent pause ends.
+    pub(super) paused_until_us: u64,
     /// The final statistics of earlier engine processes.
     pub(super) past_stats: Vec<Stats>,
     /// `None` while no process runs.
@@ -103,6 +105,7 @@ impl Server {
             self.past_stats.push(engine.stats());
         }
         self.step_us = None;
+        self.paused_until_us = self.paused_until_us.min(now_us);
         self.drained_us = None;
         self.states.clear();
     }
@@ -133,6 +136,7 @@ impl World {
         for server in &mut service.servers[workers] {
             if let Some(engine) = &mut server.engine {
                 engine.pause_until(until);
+                server.paused_until_us = server.paused_until_us.max(until.us);
             }
         }
         self.increment_counter("workers-paused");

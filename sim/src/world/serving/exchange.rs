@@ -15,7 +15,9 @@ use covey_crdt::scope::Scope;
 use covey_prompt::{Api, Completion, Request, RequestKey, Tenant, Work};
 use covey_router::probes::Patience;
 use covey_router::workers::Worker;
-use covey_router::{Decision, Dispatch, End, Failure, Lease, LimitReached, Rejection, Router};
+use covey_router::{
+    Decision, Dispatch, End, Failure, Lease, LimitReached, Rejection, Router, Stall,
+};
 use parking_lot::Mutex;
 
 use super::super::Served;
@@ -173,6 +175,18 @@ impl Exchange {
         self.dispatch.patience(worker)
     }
 
+    /// Asks the router whether to retry an attempt without output, because its worker is stalled.
+    pub(super) fn poll_stall(&mut self) -> Stall {
+        let Some(lease) = self.prefill.as_ref().or(self.lease.as_ref()) else {
+            return Stall::Wait;
+        };
+
+        self.waiter.is_woken.store(false, Ordering::Relaxed);
+        let waker = Waker::from(Arc::clone(&self.waiter));
+        self.dispatch
+            .poll_stall(lease.worker(), true, &Context::from_waker(&waker))
+    }
+
     /// Polls the router for a worker, and keeps the lease if one is granted.
     pub(super) fn select(&mut self) -> Poll<Result<WorkerId, Rejection>> {
         self.waiter.is_woken.store(false, Ordering::Relaxed);
@@ -263,6 +277,7 @@ impl Exchange {
 
     /// Reports the first streamed token to the router.
     pub(super) fn first_token(&mut self) {
+        self.dispatch.cancel_queued_retry();
         if let Some(lease) = &mut self.lease {
             lease.responded(200);
             lease.first_token();

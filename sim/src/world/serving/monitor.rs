@@ -487,8 +487,9 @@ impl World {
                 self.service().monitor.inactive_us.insert(node, now_us);
             }
             for worker in 0..self.plan.workers {
-                // From behind such a fault, the worker seems to sit on its requests.
-                if self.path_fault(node, worker) == Some(PathFault::Dropped) {
+                // A paused engine sits on its requests, and from behind dropped packets, any engine seems to.
+                let is_paused = now_us < self.serving().servers[worker].paused_until_us;
+                if is_paused || self.path_fault(node, worker) == Some(PathFault::Dropped) {
                     self.service()
                         .monitor
                         .failed_us

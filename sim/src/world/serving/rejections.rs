@@ -5,7 +5,6 @@ use std::time::Duration;
 use covey_router::Rejection;
 
 use super::super::World;
-use super::exchange::Exchange;
 use super::requests::InFlight;
 use crate::check::invariants::RejectedRequest;
 
@@ -44,7 +43,7 @@ impl World {
             .in_flight
             .values()
             .filter(|other| other.node == request.node)
-            .filter(|other| other.exchange.as_ref().is_some_and(Exchange::is_waiting))
+            .filter(|other| other.is_waiting() || other.has_queued_retry())
             .count();
         let healthy_workers = (0..self.plan.workers)
             .filter(|worker| self.is_healthy_for(request, *worker))

@@ -71,6 +71,13 @@ impl InFlight {
         self.exchange.as_ref().is_some_and(Exchange::is_waiting)
     }
 
+    /// Returns whether the request is still at a stalled worker, while its retry is queued.
+    pub(super) fn has_queued_retry(&self) -> bool {
+        self.exchange
+            .as_ref()
+            .is_some_and(|exchange| exchange.is_queued() && !exchange.is_waiting())
+    }
+
     /// Returns whether the request is waiting for the scheduler, and has never had a worker.
     pub(super) fn awaits_first_attempt(&self) -> bool {
         self.exchange
@@ -338,7 +345,8 @@ impl World {
             let published = self.published(node);
 
             let worker = match self.in_flight(request_id).exchange.as_mut() {
-                Some(exchange) if !exchange.is_waiting() => return,
+                // A request that has a worker is woken if its retry is queued because of a stall.
+                Some(exchange) if !exchange.is_waiting() => return self.poll_stall(request_id),
                 Some(exchange) => match exchange.select() {
                     Poll::Pending => {
                         self.increment_counter("request-waited");

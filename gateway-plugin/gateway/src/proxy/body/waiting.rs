@@ -9,6 +9,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -18,13 +19,14 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt as _, Limited};
 use parking_lot::Mutex;
-use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval, sleep, timeout};
+use tokio::time::{Interval, MissedTickBehavior, Sleep, interval, sleep, timeout};
 
 use super::{ClientBody, Response};
 use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
 use crate::proxy::context::RequestContext;
 use crate::proxy::events::StreamErrorEncoder;
+use crate::proxy::in_flight::InFlight;
 use crate::proxy::keep_alive::KeepAlive;
 use crate::telemetry::record::RequestRecord;
 
@@ -49,7 +51,7 @@ struct State {
 }
 
 enum Stage {
-    Waiting(Pending<ClientBody>),
+    Waiting(Pending<ClientBody>, Arc<InFlight>),
     Sending(ClientBody),
 }
 
@@ -69,7 +71,7 @@ impl Waiting {
         let record = Arc::clone(&context.record);
         let pending_body = async move { as_events(response.await, &errors, &record).await };
         let state = State {
-            stage: Stage::Waiting(Box::pin(pending_body)),
+            stage: Stage::Waiting(Box::pin(pending_body), Arc::clone(&context.in_flight)),
             record: Arc::clone(&context.record),
             keep_alive,
             ticks,
@@ -101,8 +103,12 @@ impl Waiting {
         state.advance(cx);
 
         let frame = match &mut state.stage {
-            Stage::Waiting(_) => {
-                let keep_alive = |_: Instant| Some(Ok(Frame::data(state.keep_alive.bytes())));
+            // The client's own timeout should be allowed to end the request. The pending request wakes this task.
+            Stage::Waiting(_, in_flight) if in_flight.is_stuck.load(Ordering::Relaxed) => {
+                Poll::Pending
+            }
+            Stage::Waiting(..) => {
+                let keep_alive = |_| Some(Ok(Frame::data(state.keep_alive.bytes())));
                 state.ticks.poll_tick(cx).map(keep_alive)
             }
             Stage::Sending(ClientBody::Relay(relay)) => return relay.poll_frame(cx),
@@ -120,7 +126,7 @@ impl Waiting {
 impl State {
     /// Polls the pending request, and switches to its body once that is available.
     fn advance(&mut self, cx: &mut Context<'_>) {
-        if let Stage::Waiting(pending_body) = &mut self.stage
+        if let Stage::Waiting(pending_body, _) = &mut self.stage
             && let Poll::Ready(body) = pending_body.as_mut().poll(cx)
         {
             if let ClientBody::Relay(relay) = &body {
