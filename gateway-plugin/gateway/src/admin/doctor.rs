@@ -53,6 +53,10 @@ impl DoctorReport {
         let fleet = router.fleet_snapshot();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let warnings = config.warnings().into_iter();
+        let rank_warnings = fleet.workers().filter_map(|worker| {
+            let warning = worker.unaddressed_ranks_warning()?;
+            Some(format!("worker {}: {warning}", worker.id()))
+        });
         let found = gateway.services.found.lock().clone();
 
         Self {
@@ -67,6 +71,7 @@ impl DoctorReport {
                 .chain(config.workers.zone_clashes(&found))
                 .chain(gateway.lifecycle.refused_workers())
                 .chain(cache_size_warning(router))
+                .chain(rank_warnings)
                 .collect(),
             models_without_workers: models_without_workers(&config, fleet.models()),
             models: PoolDetails::list(router),

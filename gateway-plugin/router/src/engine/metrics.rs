@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::capacity::{Offload, usable_tokens};
 use super::deferral::{AdapterDemand, Deferral};
 use super::report::{Hits, Report, Requests};
+use super::server_info::several_ranks;
 use super::{EngineKind, UNTRACKED};
 
 /// Metrics of an engine with one or several data-parallel ranks.
@@ -337,6 +338,7 @@ impl Metrics {
             is_prefix_caching_off: self
                 .ranks(self.capacity_rank(rank))
                 .any(|values| values.is_prefix_caching_off),
+            engine_ranks: several_ranks(self.by_rank.keys().flatten().count()),
             is_asleep: any_awake == Some(false),
             // Without a per-token counter, an unchanged checksum would not prove a stall.
             progress: counts_tokens.then_some(activity),

@@ -35,6 +35,9 @@ pub struct Report {
     /// Whether the engine says that it does not cache prefixes.
     #[serde(default)]
     pub is_prefix_caching_off: bool,
+    /// The number of data-parallel ranks behind the worker's URL, if the engine shows more than one.
+    #[serde(default)]
+    pub engine_ranks: Option<u16>,
 }
 
 impl Report {

@@ -65,6 +65,12 @@ impl ServerInfo {
         self.sources.len()
     }
 
+    /// Returns the number of data-parallel ranks, if the engine states more than one.
+    pub(crate) fn engine_ranks(&self) -> Option<u16> {
+        let with_capacity = self.capacity.map_or(0, |(_, ranks)| ranks.into());
+        several_ranks(self.ranks().max(with_capacity))
+    }
+
     /// Returns the KV event endpoints of a data-parallel rank. Pass `None` if the gateway does not choose the rank.
     pub fn events(&self, rank: Option<u16>) -> Option<KvEventSource> {
         match rank {
@@ -85,6 +91,11 @@ impl ServerInfo {
             tokens.saturating_mul(ranks.into())
         })
     }
+}
+
+/// Returns `ranks` if it means that the engine is data-parallel.
+pub(super) fn several_ranks(ranks: usize) -> Option<u16> {
+    u16::try_from(ranks).ok().filter(|ranks| *ranks > 1)
 }
 
 pub(super) fn positive(value: &Value) -> Option<u64> {

@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 
 use serde_json::Value;
-use tracing::info;
 
 use super::engine::{Engine, mutate_read};
 use super::reply::Reply;
@@ -210,19 +209,11 @@ impl Describer {
             worker.probing.lock().own.cache_sizes = CacheSizes {
                 capacity_tokens: server_info.capacity_tokens(worker.spec().rank()),
                 block_tokens: server_info.block_tokens,
+                engine_ranks: server_info.engine_ranks(),
             };
         }
         if self.server_info.as_ref() == Some(&server_info) {
             return;
-        }
-
-        let has_one_rank = engine.ranks().any(|worker| worker.spec().rank().is_none());
-        if has_one_rank && server_info.ranks() > 1 && needs_events(engine) {
-            info!(
-                url = engine.url,
-                ranks = server_info.ranks(),
-                "the engine has several data-parallel ranks: configure the number of ranks to use its KV events"
-            );
         }
 
         // The metrics probe publishes the cache size, so run it again now that the server info may supply one.

@@ -394,6 +394,7 @@ fn with_server_info(worker: &Worker, report: Report) -> Report {
         capacity_tokens: report.capacity_tokens.or(sizes.capacity_tokens),
         // SGLang's events can have larger blocks than its pages.
         block_tokens: sizes.block_tokens.or(report.block_tokens),
+        engine_ranks: report.engine_ranks.or(sizes.engine_ranks),
         ..report
     }
 }
@@ -406,6 +407,7 @@ pub(super) fn substitute_report(worker: &Worker, boot_id: &str) -> Report {
         boot_id: boot_id.to_owned(),
         capacity_tokens: sizes.capacity_tokens.or(last.capacity_tokens),
         block_tokens: sizes.block_tokens.or(last.block_tokens),
+        engine_ranks: sizes.engine_ranks.or(last.engine_ranks),
         requests: None,
         kv_usage_ppm: None,
         is_asleep: false,

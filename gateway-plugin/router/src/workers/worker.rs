@@ -325,7 +325,7 @@ impl Worker {
         self.rejects_key.load(Ordering::Relaxed)
     }
 
-    /// Returns how the worker fails, if it keeps failing far more requests than its pool.
+    /// Returns how the worker fails, if it keeps failing requests that the rest of its pool serves.
     #[must_use]
     pub fn lasting_failure(&self, now: Instant) -> Option<End> {
         self.breaker.symptom(now)
@@ -394,6 +394,30 @@ impl Worker {
                 .metrics
                 .as_ref()
                 .is_some_and(|report| report.is_prefix_caching_off)
+    }
+
+    /// Returns a warning if the engine has more data-parallel ranks than the settings list. Only an engine's first worker
+    /// has this warning.
+    ///
+    /// The ranks are not added automatically, because vLLM numbers them differently in its metrics and in the rank
+    /// header if `--data-parallel-start-rank` is set, and rejects a request for an unknown rank.
+    #[must_use]
+    pub fn unaddressed_ranks_warning(&self) -> Option<String> {
+        let ranks = self.reported.lock().metrics.as_ref()?.engine_ranks?;
+        let spec = self.spec();
+        if ranks <= spec.ranks || spec.rank().is_some_and(|rank| rank > 0) {
+            return None;
+        }
+
+        let effect = match spec.rank() {
+            None => {
+                "which Covey does not address, so conversations often miss their cache".to_owned()
+            }
+            Some(_) => format!("of which Covey addresses only {}", spec.ranks),
+        };
+        Some(format!(
+            "the engine has {ranks} data-parallel ranks, {effect}: set `data_parallel = {ranks}` for this worker"
+        ))
     }
 
     /// Returns the size of all cache tiers in tokens, after applying the settings to the `reported` sizes.
@@ -663,6 +687,13 @@ impl Worker {
             });
         reported.record_dispute(is_disputed, now);
         drop(reported);
+
+        let previous_ranks = before.as_ref().and_then(|before| before.engine_ranks);
+        if previous_ranks != report.engine_ranks
+            && let Some(warning) = self.unaddressed_ranks_warning()
+        {
+            warn!(worker = %self.id, "{warning}");
+        }
 
         if before.is_some() && !is_same_engine {
             // The previous process's failures do not count against this one.

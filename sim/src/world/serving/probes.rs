@@ -305,6 +305,7 @@ impl World {
             requests: Some(requests),
             is_asleep: false,
             is_prefix_caching_off: false,
+            engine_ranks: None,
             generated_tokens: stats.generated_tokens,
             prompt_tokens: stats.prompt_tokens,
             kv_usage_ppm: Some((stats.kv_usage() * 1e6).ceil() as u32),

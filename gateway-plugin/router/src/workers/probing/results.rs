@@ -62,6 +62,8 @@ impl ProbeResults {
 pub(crate) struct CacheSizes {
     pub(crate) capacity_tokens: Option<u64>,
     pub(crate) block_tokens: Option<u32>,
+    /// See [`Report::engine_ranks`].
+    pub(crate) engine_ranks: Option<u16>,
 }
 
 impl CacheSizes {
@@ -69,6 +71,7 @@ impl CacheSizes {
         Self {
             capacity_tokens: self.capacity_tokens.or(fallback.capacity_tokens),
             block_tokens: self.block_tokens.or(fallback.block_tokens),
+            engine_ranks: self.engine_ranks.or(fallback.engine_ranks),
         }
     }
 }
