@@ -48,6 +48,8 @@ pub struct WorkerDetails {
     pub is_in_maintenance: bool,
     /// Whether the worker has requests but is making no progress.
     pub is_stalled: bool,
+    /// Whether the worker keeps failing requests that other workers serve.
+    pub is_failing: bool,
     /// Whether other gateways use this worker's name for a different worker.
     pub is_disputed: bool,
     /// Whether the engine reports that prefix caching is off.
@@ -113,6 +115,7 @@ impl WorkerDetails {
         }
 
         self.view.up == Some(false)
+            || self.is_failing
             || self.problems().next().is_some()
             || self.unknown_rule.is_some()
             || self.diagnosis.mismatch.is_some()
@@ -177,6 +180,7 @@ impl WorkerDetails {
             drained: router.eligibility(worker) == Err(Ineligible::Drained),
             is_in_maintenance: router.is_in_maintenance(worker),
             is_stalled: worker.health().is_stalled(),
+            is_failing: worker.lasting_failure(router.clock().now()).is_some(),
             is_disputed: worker.is_disputed(router.clock().now()),
             lacks_prefix_cache: worker.lacks_prefix_cache(),
             failing_probes,

@@ -165,6 +165,7 @@ fn write_worker(text: &mut String, worker: &WorkerDetails) {
     let state = match worker.view.up {
         Some(false) if worker.is_in_maintenance => "stopped for maintenance",
         Some(false) => "cannot be reached",
+        Some(true) | None if worker.is_failing => "fails requests that other workers serve",
         Some(true) | None if worker.lacks_prefix_cache => "prefix caching is off",
         Some(true) | None if diagnosis.requests == 0 => "no requests yet",
         Some(true) | None => diagnosis.mismatch.map_or("ok", |mismatch| mismatch.name()),

@@ -724,6 +724,7 @@ impl Lease {
 
         for suspect in std::mem::take(&mut self.suspects) {
             suspect.blame(&self.dispatcher, &self.pool);
+            suspect.worker.breaker.on_served_elsewhere(suspect.sample);
         }
     }
 

@@ -167,7 +167,7 @@ fn a_worker_that_fails_every_request_is_ejected_and_named_within_a_minute_and_re
     {
         let fleet = Fleet::new(workers);
         let mut failed = 0;
-        while fleet.symptom("a").is_none() {
+        while fleet.symptom("a").is_none() || fleet.ejected(Tenant::ANONYMOUS).is_empty() {
             let received = fleet.send(Tenant::ANONYMOUS, failing("a", end));
             failed += usize::from(received.failure().is_some());
             assert!(
@@ -224,6 +224,7 @@ fn responses_that_any_worker_would_give_eject_nobody() {
                         "",
                         "{percent} % {end:?} at {workers} workers"
                     );
+                    assert_eq!(fleet.symptom("a"), None);
                 }
             }
         }
@@ -285,6 +286,34 @@ fn at_most_half_of_a_pool_is_ejected() {
         }
     }
     assert_eq!(most, 2);
+}
+
+#[test]
+fn a_failing_majority_is_named_within_a_minute_although_it_is_not_ejected() {
+    for (workers, broken) in [(3, "ab"), (5, "abc"), (8, "abcdef")] {
+        // With round robin, the retry of one broken worker would always reach the next.
+        let (router, now_us) = on_a_clock(Config {
+            policy: Policy::LeastLoad,
+            ..config(&NAMES[..workers])
+        });
+        let fleet = Fleet { router, now_us };
+        let named = || -> String {
+            let names = NAMES[..workers].iter().copied();
+            names.filter(|name| fleet.symptom(name).is_some()).collect()
+        };
+
+        while named() != broken {
+            fleet.send(Tenant::ANONYMOUS, failing(broken, status(500)));
+            let elapsed = fleet.router.clock().since(Instant::ZERO);
+            assert!(elapsed < Duration::from_secs(60), "{broken}: {}", named());
+        }
+        assert!(2 * fleet.ejected(Tenant::ANONYMOUS).len() <= workers);
+
+        for _ in 0..400 {
+            fleet.send(Tenant::ANONYMOUS, |_| End::Completed);
+        }
+        assert_eq!(named(), "");
+    }
 }
 
 #[test]

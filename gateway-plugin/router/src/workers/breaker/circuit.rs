@@ -208,6 +208,15 @@ impl Circuit {
         }
     }
 
+    /// Returns whether the worker stands out from its pool, or has failed all of its trials for a while. Only the latter
+    /// shows quickly if most of the pool is failing too.
+    pub(super) fn keeps_failing(&self) -> bool {
+        let fails_all_trials = self
+            .backoff
+            .is_some_and(|backoff| self.last_failure_at >= backoff.since + EJECTION_MIN);
+        fails_all_trials || self.score >= SCORE_MAX
+    }
+
     /// Ejects the worker and returns for how long, unless the previous ejection covers its last failure.
     ///
     /// The ejection is dated from that failure. A retry can take minutes, and its late success must not keep out a

@@ -138,6 +138,16 @@ impl Breaker {
         self.update_existing(scope, |circuit| circuit.report(symptom));
     }
 
+    /// Records that another worker has served a request that this one failed. That rules out the request as the cause,
+    /// so a worker that keeps failing is reported even if it belongs to a majority, which is not ejected.
+    pub(crate) fn on_served_elsewhere(&self, failure: Sample) {
+        self.update_existing(failure.scope, |circuit| {
+            if circuit.keeps_failing() {
+                circuit.report(failure.end);
+            }
+        });
+    }
+
     /// Ejects a worker that has failed or stalled. Returns for how long, or `None` if it is ejected already.
     pub(crate) fn eject(&self, scope: Scope) -> Option<Duration> {
         self.state.lock().circuits.get_mut(&scope)?.eject()
@@ -235,7 +245,7 @@ impl Breaker {
         })
     }
 
-    /// Returns how the worker fails, if it keeps standing out from its pool for any tenant.
+    /// Returns how the worker fails, if that has been reported for any tenant.
     pub(super) fn symptom(&self, now: Instant) -> Option<End> {
         let state = self.state.lock();
         let circuits = state.circuits.values();
