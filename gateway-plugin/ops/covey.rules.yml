@@ -136,7 +136,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a model's workers are overloaded"
           description: "Requests are queued for too long, or miss the SLO twice as often as it allows."
-          action: "Add workers, or lower the load. `covey status` shows how many workers the traffic needs. An autoscaler sees the whole queue only in covey_fleet_model_waiting_requests."
+          action: "Add workers, or lower the load, unless `covey status` blames unexpected cache misses. It also shows how many workers the traffic needs. An autoscaler sees the whole queue only in covey_fleet_model_waiting_requests."
           runbook: "gateway-plugin/docs/runbook.md#overload"
           where: *where
           since: *since
@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: repeated prompts miss the cache"
           description: "At least 30 % of a model's or a tenant's prompt tokens are being recomputed."
-          action: "`covey status` shows the cause. If conversations are evicted, add workers or cache memory. If prompts have an unstable prefix, move the timestamp or ID to their end."
+          action: "`covey status` shows the cause. If conversations are evicted, turn on admission_control if it is off, or add workers or cache memory. If prompts have an unstable prefix, move the timestamp or ID to their end."
           runbook: "gateway-plugin/docs/runbook.md#cache_misses"
           where: *where
           since: *since
@@ -226,7 +226,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: engines have far fewer cache hits than predicted"
           description: "Repeated prompts are recomputed, so the time to first token rises."
-          action: "Check that prefix caching is on, and that the stated cache size is real."
+          action: "`covey status` shows whether the caches are full. If not, check the chat template, data_parallel, prefix caching and the stated cache size."
           runbook: "gateway-plugin/docs/runbook.md#cache_hits_lost"
           where: *where
           since: *since

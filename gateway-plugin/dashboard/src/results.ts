@@ -6,7 +6,7 @@ import { numeric, type Column } from './table';
 /** The failure rate at which gateways raise an incident. */
 const FAILURE_RATE_MIN = 0.05;
 
-export const MISS_CAUSES = ['new', 'evicted', 'elsewhere', 'lost'] as const;
+export const MISS_CAUSES = ['new', 'evicted', 'elsewhere', 'lost', 'unexpected'] as const;
 
 type Row = { results: ResultsView | null };
 

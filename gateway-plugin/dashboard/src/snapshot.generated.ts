@@ -176,6 +176,7 @@ export type MissCauses = {
   evicted: number,
   elsewhere: number,
   lost: number,
+  unexpected: number,
 };
 
 export type ModelView = {

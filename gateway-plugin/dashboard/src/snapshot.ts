@@ -136,7 +136,7 @@ const RESULTS = fields({
   ),
   ...sameType(['ttft_p50_ms', 'ttft_p99_ms', 'tpot_ms'], nullable(nonNegative)),
   ...sameType(['shadow_selected_hit_ratio', 'shadow_covey_hit_ratio'], nullable(nonNegative)),
-  miss_causes: nullable(fields(sameType(['new', 'evicted', 'elsewhere', 'lost'], nonNegative))),
+  miss_causes: nullable(fields(sameType(['new', 'evicted', 'elsewhere', 'lost', 'unexpected'], nonNegative))),
   outcomes_per_s: optional(record(nonNegative)),
   top_error: optional(nullable(text)),
   cache_hits_from_engines: optional(boolean),

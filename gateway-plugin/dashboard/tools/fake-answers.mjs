@@ -62,7 +62,7 @@ export function results({ t, story: { shadow, outage } }, at) {
     ttft_p99_ms: 820 + 90 * wave + 90 * at,
     tpot_ms: 22 + 2 * wave,
     cache_hit_ratio: CURVES[at % CURVES.length][2] + 0.02 * wave,
-    miss_causes: { new: 0.7 + 0.05 * wave, evicted: 0.24 - 0.05 * wave, elsewhere: 0.06, lost: 0 },
+    miss_causes: { new: 0.7 + 0.05 * wave, evicted: 0.24 - 0.05 * wave, elsewhere: 0.06, lost: 0, unexpected: 0 },
     time_ms: { queue: 40 + 30 * wave, first_token: 210 + 20 * wave, decoding: 2600 + 100 * wave },
     unstable_prefix: null,
     shadow_selected_hit_ratio: shadow ? 0.31 : null,

@@ -1,8 +1,9 @@
 //! A snapshot's rows for models and tenants. Each base model is served by one *pool* of workers.
 
+use covey_crdt::id::ModelName;
 use covey_router::prediction::{CURVE_SIZES, Curve};
 use covey_router::workers::{ModelCard, Worker};
-use covey_router::{Router, Slo};
+use covey_router::{ANY_MODEL, Config, Router, Slo};
 use serde::{Deserialize, Serialize};
 
 use crate::headroom::{Headroom, SCALING_MARGIN, Usage};
@@ -50,6 +51,9 @@ pub struct ModelView {
     /// A hint for `covey doctor`, if the engines have far more cache hits than predicted.
     #[serde(skip)]
     pub surplus_hits_hint: Option<String>,
+    /// Whether the `admission_control` setting is off for the model. `false` if only other gateways know the pool.
+    #[serde(skip)]
+    pub is_admission_control_off: bool,
 }
 
 /// The demand for one model at the gateways of one zone.
@@ -144,6 +148,7 @@ impl ModelView {
                 zones: Vec::new(),
                 cache_advice,
                 surplus_hits_hint: None,
+                is_admission_control_off: is_admission_control_off(&router.config(), pool.name()),
                 usage,
                 routing_mode: base_model
                     .map_or_else(String::new, |model| model.routing_mode().to_string()),
@@ -152,6 +157,15 @@ impl ModelView {
             });
         }
         views
+    }
+
+    /// Returns the remedy for caches that are too small for the active conversations.
+    pub(crate) const fn thrashing_remedy(&self) -> &'static str {
+        if self.is_admission_control_off {
+            "Turn on admission control with the setting `admission_control`, so that new conversations wait until they fit. To avoid waiting, add workers or give the engines larger caches, for example in host memory."
+        } else {
+            "Add workers, or give the engines larger caches, for example in host memory."
+        }
     }
 
     /// Says whether more cache memory would help. The curve alone is misleading while admission control protects the
@@ -190,6 +204,16 @@ impl ModelView {
     }
 }
 
+/// Returns whether the settings leave admission control off for a base model.
+fn is_admission_control_off(config: &Config, model: &ModelName) -> bool {
+    let setting_for = |name: &str| {
+        let mut settings = config.admission_control.iter();
+        settings.find(|(key, _)| key.as_str() == name)
+    };
+    let setting = setting_for(model.as_str()).or_else(|| setting_for(ANY_MODEL));
+    setting.is_none_or(|(_, is_on)| !is_on)
+}
+
 /// Returns how many requests are queued inside a worker's engine. The engine's report can be seconds old and include
 /// requests that have since finished, so it is capped at the number in flight.
 pub(crate) fn engine_queue_length(router: &Router, worker: &Worker) -> u32 {
@@ -211,4 +235,33 @@ pub struct TenantView {
     pub model: String,
     /// Recent request results across all gateways.
     pub results: ResultsView,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn admission_control_is_recommended_only_where_it_is_off() {
+        let model = |name| ModelName::new(name).expect("a name");
+        for (settings, is_recommended) in [
+            (&[][..], true),
+            (&[("other", true)], true),
+            (&[("*", true), ("m", false)], true),
+            (&[("*", true)], false),
+            (&[("*", false), ("m", true)], false),
+        ] {
+            let mut config = Config::new(Vec::new());
+            for (name, is_on) in settings {
+                config.admission_control.insert(model(name), *is_on);
+            }
+
+            let pool = ModelView {
+                is_admission_control_off: is_admission_control_off(&config, &model("m")),
+                ..ModelView::default()
+            };
+            let remedy = pool.thrashing_remedy();
+            assert_eq!(remedy.contains("admission"), is_recommended, "{settings:?}");
+        }
+    }
 }

@@ -201,7 +201,7 @@ impl Traffic {
         );
         let slowdown = if slow.is_empty() { slowdown } else { None };
         self.findings
-            .extend(latency::findings(results, pool, &slow, slowdown.is_some()));
+            .extend(latency::findings(&hits, pool, &slow, slowdown.is_some()));
         self.findings.extend(slowdown);
         slow
     }

@@ -10,6 +10,7 @@ const CAUSE_LABELS = {
   evicted: 'Evicted',
   elsewhere: 'On another worker',
   lost: 'Lost with a worker',
+  unexpected: 'Unexpected',
 };
 
 export interface Bar {

@@ -172,11 +172,11 @@ async fn results_and_the_causes_of_misses_cover_the_requests_of_both_gateways() 
     let has_both = |it: &MeshSnapshot| {
         it.results
             .miss_causes
-            .is_some_and(|it| it.new > 0.4 && it.evicted > 0.4)
+            .is_some_and(|it| it.new > 0.4 && it.unexpected > 0.4)
     };
     let snapshot = until_snapshot(
         &two,
-        "the first prompt is new, and the second evicted",
+        "the first prompt is new, and the second misses unexpectedly",
         has_both,
     )
     .await;

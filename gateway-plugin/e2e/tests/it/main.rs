@@ -10,6 +10,7 @@ mod attention;
 mod benchmarks;
 mod binary;
 mod captures;
+mod causes;
 mod client_view;
 mod commit_point;
 mod dashboard;

@@ -26,6 +26,11 @@ const ERROR_TOKENS: f64 = 64.0;
 /// What was known about earlier uses of a prompt's prefix when the request was routed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MissEvidence {
+    /// The prefix that the selected worker has cached, according to the coverage.
+    pub claimed_tokens: u64,
+    /// Whether the selected worker's requests in flight, including this one, exceed its cache. They can then evict the
+    /// claimed prefix while the request waits in the engine.
+    pub is_cache_full: bool,
     /// The longest prefix that another eligible worker has cached.
     pub elsewhere_tokens: u64,
     /// The longest prefix that any worker has or once had.
@@ -49,6 +54,8 @@ pub struct MissesByCause {
     pub elsewhere: u64,
     /// Tokens whose worker has stopped, restarted or left.
     pub lost: u64,
+    /// Tokens that the worker should have had, and for which its cache had room.
+    pub unexpected: u64,
 }
 
 impl MissesByCause {
@@ -67,17 +74,25 @@ impl MissesByCause {
         let elsewhere_tokens = evidence.elsewhere_tokens as f64 * scale;
         let known_tokens = evidence.known_tokens as f64 * scale;
 
-        // These are nested prefixes: cached at this worker, cached at any worker, and ever seen.
+        let expected_tokens = if evidence.is_cache_full {
+            0.0
+        } else {
+            evidence.claimed_tokens as f64 * scale
+        };
+
+        // These are nested prefixes: cached at this worker, expected there, cached at any worker, and ever seen.
         let cached = cached_tokens.min(prompt_tokens);
-        let held = extend_prefix(cached, elsewhere_tokens).min(prompt_tokens);
+        let expected = extend_prefix(cached, expected_tokens).min(prompt_tokens);
+        let held = extend_prefix(expected, elsewhere_tokens).min(prompt_tokens);
         let known = extend_prefix(held, known_tokens).min(prompt_tokens);
 
         let lost = if evidence.is_lost { known - held } else { 0 };
         Self {
             new: prompt_tokens - known,
             evicted: known - held - lost,
-            elsewhere: held - cached,
+            elsewhere: held - expected,
             lost,
+            unexpected: expected - cached,
         }
     }
 }

@@ -41,7 +41,7 @@ pub enum Mismatch {
     Events,
     /// The worker reuses blocks that its events do not contain.
     Unreported,
-    /// The worker does not reuse the prompts that were sent to it.
+    /// The worker does not reuse the prompts that were sent to it, although its cache has room.
     NotCached,
     /// The cause is unknown.
     Unknown,
@@ -99,8 +99,9 @@ impl Mismatch {
                  memory, and whether its events arrive late (/feeds on the admin port)"
             }
             Self::NotCached => {
-                "the worker has lost the prompts that were sent to it: check whether prefix caching and the report of \
-                 cached tokens are enabled, whether its weights were replaced, and whether other clients fill its cache"
+                "predicted hits keep missing although the cache has room: look for a chat template that inserts \
+                 changing text such as the time, data-parallel ranks without `data_parallel`, disabled prefix caching, \
+                 new weights, or clients that bypass Covey"
             }
             Self::Unknown => {
                 "compare a single request: `covey explain` shows the prediction and the report"
@@ -145,6 +146,8 @@ pub struct Observation {
     pub block_tokens: u32,
     /// The part of the prediction that KV events have proven.
     pub known_tokens: u64,
+    /// See [`MissEvidence::is_cache_full`](crate::MissEvidence::is_cache_full).
+    pub is_cache_full: bool,
     /// The tenant's ID.
     pub tenant: u64,
     /// The kind of request.
@@ -449,22 +452,32 @@ impl Detector {
         Some((Mismatch::Events, evidence))
     }
 
-    /// Detects that the latest predicted hits all turned out to be misses.
+    /// Detects that most of the predicted tokens were not cached, although the cache had room. Tokens count rather than
+    /// requests, because new conversations can keep hitting a system prompt while every history is lost.
     fn not_cached(&self) -> Option<(Mismatch, String)> {
-        let misses = self
+        let predicted_hits = self
             .recent()
             .filter(|observation| observation.predicted_tokens > ESTIMATE_ERROR_TOKENS)
+            .filter(|observation| !observation.is_cache_full)
             .filter_map(|observation| {
                 Some((observation.predicted_tokens, observation.reported_tokens?))
-            })
-            .take_while(|(predicted, reported)| *reported < predicted / 2)
-            .count();
-        if misses < EVIDENCE_MIN {
+            });
+
+        let mut misses = 0;
+        let mut predicted_tokens = 0;
+        let mut confirmed_tokens = 0;
+        for (predicted, reported) in predicted_hits {
+            misses += usize::from(reported < predicted / 2);
+            predicted_tokens += predicted;
+            confirmed_tokens += reported.min(predicted);
+        }
+        if misses < EVIDENCE_MIN || confirmed_tokens >= predicted_tokens / 2 {
             return None;
         }
 
-        let evidence =
-            format!("the last {misses} predicted hits had less than half of the cached tokens");
+        let evidence = format!(
+            "{misses} predicted hits missed, and only {confirmed_tokens} of {predicted_tokens} predicted tokens were cached"
+        );
         Some((Mismatch::NotCached, evidence))
     }
 

@@ -56,6 +56,10 @@ impl Feedback<'_> {
             block_tokens,
             kind: prompt.kind,
             known_tokens: cached.known_tokens,
+            is_cache_full: self
+                .decision
+                .miss_evidence
+                .is_some_and(|evidence| evidence.is_cache_full),
             tenant: self.request.tenant.id,
         };
 

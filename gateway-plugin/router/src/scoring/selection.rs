@@ -287,6 +287,8 @@ impl<'a> Selection<'a> {
         let sources = &self.query.sources;
         let tokens = |blocks| sources.length().reusable_tokens(blocks);
         let mut origin = MissEvidence {
+            claimed_tokens: chosen.cached.claimed_tokens,
+            is_cache_full: self.is_cache_full(chosen.worker),
             elsewhere_tokens: self.elsewhere_tokens(chosen),
             is_first_turn: self.request.prompt.is_first_turn,
             ..MissEvidence::default()
@@ -308,6 +310,19 @@ impl<'a> Selection<'a> {
             origin.unused_for = holder.age(workers.needs.now);
         }
         origin
+    }
+
+    /// Returns whether the worker's cache is too small for its requests in flight together with this one.
+    fn is_cache_full(&self, worker: WorkerNo) -> bool {
+        let workers = self.workers;
+        let load = workers.own_load(worker).plus(workers.others_load(worker));
+        let needed_tokens = load
+            .pinned_tokens
+            .saturating_add(self.query.sources.tokens());
+
+        let record = workers.index.worker(worker);
+        let capacity_tokens = record.and_then(|record| record.capacity_tokens);
+        capacity_tokens.is_some_and(|capacity_tokens| needed_tokens > capacity_tokens)
     }
 
     /// Returns the longest prefix, in tokens, at an eligible worker that has more of the prompt than the chosen one.

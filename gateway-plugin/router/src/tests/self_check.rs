@@ -308,6 +308,7 @@ fn reports_do_not_correct_predictions_from_events() {
         reported_tokens: Some(0),
         block_tokens: 0,
         known_tokens: 0,
+        is_cache_full: false,
         tenant: 0,
         kind: covey_prompt::RequestKind::Chat,
     };

@@ -25,6 +25,9 @@ const CONFIRMED_FRACTION_MIN: f64 = 0.25;
 /// An engine's counters describe the gateways' requests only if both saw the same prompt tokens, up to this factor.
 const VOLUME_FACTOR_MAX: f64 = 1.5;
 
+/// The remedy for misses that a lack of cache memory cannot explain.
+pub(super) const UNEXPECTED_MISSES_REMEDY: &str = "Predicted hits keep missing although the caches have room. Look for a chat template or a proxy that inserts changing text such as the time, and for data-parallel ranks without `data_parallel`. Also check that prefix caching is on, and that the cache size in `covey workers list` is real.";
+
 /// The sources of a pool's predicted and measured cache hits.
 pub(crate) struct PoolHits<'a> {
     /// The pool's eligible workers.
@@ -47,6 +50,8 @@ struct Comparison {
     /// The prompt tokens of the requests whose responses had `cached_tokens`.
     reported_tokens: u64,
     predicted_tokens: u64,
+    /// The `predicted_tokens` at workers whose requests in flight exceeded their cache.
+    crowded_tokens: u64,
     /// The most hits that rounding to whole blocks can cost. Hybrid models have blocks of hundreds of tokens.
     rounding_tokens: u64,
     measured: CacheCounters,
@@ -78,7 +83,7 @@ impl CacheHistory {
 
         PERIODS_MS
             .into_iter()
-            .find_map(|period_ms| hits.shortfall(&pool.name, period_ms))
+            .find_map(|period_ms| hits.shortfall(pool, period_ms))
     }
 }
 
@@ -93,11 +98,32 @@ model_phrase(pool), total.describe())
 })
     }
 
-    fn shortfall(&self, pool: &str, period_ms: u64) -> Option<Finding> {
-        // Where responses report their cached tokens, the router compares each request and finds a more specific cause.
+    /// Returns whether most of the pool's predicted hits miss although its caches have room, according to the responses
+    /// or to the engines' counters.
+    pub(crate) fn has_unexpected_misses(&self, pool: &str) -> bool {
+        PERIODS_MS.into_iter().any(|period_ms| {
+            let counts = self.results.sum(Some(pool), period_ms);
+            let missed = fraction(counts.unexplained_tokens(), counts.looked_up_tokens);
+            let in_responses = counts.requests >= REQUESTS_MIN
+                && missed >= Some(DIFFERENCE_MIN)
+                && 2 * counts.unexpected_tokens > counts.predicted_tokens;
+
+            let total = Comparison::sum(&self.compare_unreported(period_ms));
+            let in_counters = total.has_shortfall() == Some(true) && !total.is_crowded();
+            in_responses || in_counters
+        })
+    }
+
+    /// Like [`Self::compare`], but omits the workers whose responses report their cached tokens. For those, the router
+    /// compares each request and finds a more specific cause.
+    fn compare_unreported(&self, period_ms: u64) -> Vec<(&str, Comparison)> {
         let mut workers = self.compare(period_ms);
         workers.retain(|(_, hits)| 2 * hits.reported_tokens <= hits.prompt_tokens);
+        workers
+    }
 
+    fn shortfall(&self, pool: &ModelView, period_ms: u64) -> Option<Finding> {
+        let mut workers = self.compare_unreported(period_ms);
         if Comparison::sum(&workers).has_shortfall() != Some(true) {
             workers.retain(|(_, hits)| hits.has_shortfall() == Some(true));
         }
@@ -106,13 +132,14 @@ model_phrase(pool), total.describe())
         }
 
         let ids: Vec<_> = workers.iter().map(|(id, _)| *id).collect();
-        let action = "If the KV cache usage is high, add workers. Otherwise, check that prefix caching is on, that the cache size in `covey workers list` is real, and that no proxy or chat template changes the start of each prompt.";
-        Some(finding(
-            pool,
-            &ids,
-            &Comparison::sum(&workers).describe(),
-            action,
-        ))
+        let total = Comparison::sum(&workers);
+        let action = if total.is_crowded() {
+            let remedy = pool.thrashing_remedy();
+            format!("The requests in flight do not fit into the KV caches. {remedy}")
+        } else {
+            UNEXPECTED_MISSES_REMEDY.to_owned()
+        };
+        Some(finding(&pool.name, &ids, &total.describe(), &action))
     }
 
     fn prefilling_workers(&self) -> impl Iterator<Item = &WorkerView> {
@@ -147,6 +174,7 @@ model_phrase(pool), total.describe())
                 hits.prompt_tokens += counts.looked_up_tokens;
                 hits.reported_tokens += counts.prompt_tokens;
                 hits.predicted_tokens += counts.predicted_tokens;
+                hits.crowded_tokens += counts.crowded_tokens;
             }
         }
         let block_tokens = worker.engine.block_tokens.unwrap_or(0);
@@ -166,6 +194,7 @@ impl Comparison {
             prompt_tokens: sum.prompt_tokens.saturating_add(hits.prompt_tokens),
             reported_tokens: sum.reported_tokens.saturating_add(hits.reported_tokens),
             predicted_tokens: sum.predicted_tokens.saturating_add(hits.predicted_tokens),
+            crowded_tokens: sum.crowded_tokens.saturating_add(hits.crowded_tokens),
             rounding_tokens: sum.rounding_tokens.saturating_add(hits.rounding_tokens),
             measured: sum.measured.plus(hits.measured),
         })
@@ -184,6 +213,12 @@ impl Comparison {
         let expected = fraction(expected_tokens, self.prompt_tokens)?;
         let measured = self.measured_ratio()?;
         Some(measured < CONFIRMED_FRACTION_MIN * expected && expected - measured >= DIFFERENCE_MIN)
+    }
+
+    /// Returns whether many predicted hits were at full caches, which can evict a prompt while its request waits. The
+    /// threshold is low, because the engines count such misses long before their requests finish.
+    const fn is_crowded(&self) -> bool {
+        self.crowded_tokens > self.predicted_tokens / 4
     }
 
     fn has_surplus(&self) -> Option<bool> {

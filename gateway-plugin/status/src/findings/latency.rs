@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 
 use super::Finding;
+use super::cache_hits::{PoolHits, UNEXPECTED_MISSES_REMEDY};
 use super::symptoms::are_others_served;
 use crate::headroom::WASTED_FRACTION_MIN;
 use crate::incident::Text;
@@ -36,11 +37,12 @@ const WASTED_TOKENS_MIN: f64 = 10_000.0;
 /// Returns every reason for which the pool's requests are currently slow. `has_slowed` says whether its engines have
 /// become slower, which has an incident of its own.
 pub(crate) fn findings(
-    results: &Results,
+    hits: &PoolHits<'_>,
     pool: &ModelView,
     slow: &[SlowWorker<'_>],
     has_slowed: bool,
 ) -> Vec<Finding> {
+    let results = hits.results;
     let name = pool.name.as_str();
     let recent = results.sum(Some(name), RECENT_MS);
 
@@ -59,14 +61,20 @@ pub(crate) fn findings(
 
     let mut findings = Vec::new();
     if is_overloaded && !is_contained && (!has_slowed || has_backlog(pool)) {
-        findings.push(overload(pool, slo_miss_rate));
+        let mut finding = overload(pool, slo_miss_rate);
+        // More workers would only hide the cause.
+        if hits.has_unexpected_misses(name) {
+            finding.text.action = UNEXPECTED_MISSES_REMEDY.to_owned();
+            finding.is_due_to_mispredictions = true;
+        }
+        findings.push(finding);
     }
     findings.extend(slow_workers(name, slow));
     if let Some((tenant, load_fraction)) = dominant {
         findings.push(noisy_tenant(name, tenant, load_fraction, is_contained));
     }
     if !engines_refute_evictions(results, pool) {
-        findings.extend(thrashing(name, &recent));
+        findings.extend(thrashing(pool, &recent));
     }
     findings.extend(unstable_prefixes(results, name));
     findings
@@ -252,7 +260,7 @@ fn noisy_tenant(pool: &str, tenant: &str, load_fraction: f64, is_contained: bool
 }
 
 /// Returns a finding if many prompt tokens are recomputed because active conversations were evicted.
-fn thrashing(pool: &str, recent: &Counts) -> Option<Finding> {
+fn thrashing(pool: &ModelView, recent: &Counts) -> Option<Finding> {
     let thrashed = fraction(recent.thrashed_tokens, recent.looked_up_tokens)?;
     if !is_significant_waste(thrashed, recent) {
         return None;
@@ -264,12 +272,12 @@ fn thrashing(pool: &str, recent: &Counts) -> Option<Finding> {
         format!(
             "In the last 30 s, {percent:.0} % of prompt tokens were recomputed after a pause of less than a minute."
         ),
-        "Add workers, or give the engines larger caches, for example in host memory. Check that `admission_control` is on.",
+        pool.thrashing_remedy(),
     );
     Some(Finding::new(
         IncidentKind::CacheMisses,
-        pool,
-        model_phrase(pool),
+        &pool.name,
+        model_phrase(&pool.name),
         text,
     ))
 }

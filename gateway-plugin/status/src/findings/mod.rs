@@ -50,6 +50,8 @@ pub(super) struct Finding {
     pub(super) text: Text,
     /// Whether the problem fails enough requests to change the serving verdict.
     pub(super) fails_requests: bool,
+    /// Whether this problem results from predicted cache hits that miss, rather than explaining them.
+    is_due_to_mispredictions: bool,
     /// The IDs of all affected workers. Empty if they are not all known.
     pub(super) workers: Vec<String>,
     /// The names of the independent faults that this finding combines, if any. It only becomes an incident if one of
@@ -66,6 +68,7 @@ impl Finding {
             location,
             duration_ms: 0,
             fails_requests: kind.fails_requests(),
+            is_due_to_mispredictions: false,
             workers: Vec::new(),
             parts: BTreeSet::new(),
             text,
@@ -117,7 +120,9 @@ impl Finding {
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             (IncidentKind::CacheHitsLost, PredictionsWrong) => is_same_pool,
             // A prompt can be evicted while its request waits in the engine.
-            (Overload | CacheMisses, PredictionsWrong) => is_same_pool,
+            (Overload | CacheMisses, PredictionsWrong) => {
+                is_same_pool && !self.is_due_to_mispredictions
+            }
             // These problems can last for days while the connected gateways replicate and receive KV events as usual.
             (SettingsDiffer | SeedUnreachable, _) | (Refused, EventsUnread) => false,
             (GatewaySilent, EventsUnread) => self.duration_ms < TAKEOVER_MS,

@@ -244,7 +244,8 @@ impl FinishedRequest<'_> {
             .max(1);
         let tokens_ahead = decision.chosen.queued_tokens as f64 + decision.chosen.terms.busy as f64;
         let own_share = uncached_tokens as f64 / (uncached_tokens as f64 + tokens_ahead);
-        let recomputed_tokens = counts.evicted_tokens + counts.elsewhere_tokens;
+        let recomputed_tokens =
+            counts.evicted_tokens + counts.elsewhere_tokens + counts.unexpected_tokens;
         let new_share = 1.0 - fraction(recomputed_tokens, counts.computed_tokens).unwrap_or(0.0);
 
         // Without streaming, the prefill has taken at least the time that the SLO does not allow for decoding.
@@ -311,16 +312,21 @@ impl FinishedRequest<'_> {
         counts.evicted_tokens = causes.evicted;
         counts.elsewhere_tokens = causes.elsewhere;
         counts.lost_tokens = causes.lost;
+        counts.unexpected_tokens = causes.unexpected;
+        if miss_evidence.is_cache_full {
+            counts.crowded_tokens = counts.predicted_tokens;
+        }
 
         // Recomputing over three quarters of a conversation, apart from a shared prefix, counts as starting a new one.
         let unshared_tokens = prompt_tokens.saturating_sub(decision.shared_tokens);
         let is_mostly_recomputed = 4 * (prompt_tokens - cached_tokens) > 3 * unshared_tokens;
         counts.conversations = u64::from(miss_evidence.is_first_turn || is_mostly_recomputed);
 
-        // Only misses that the router expected count as thrashing. An unexpected miss has many possible causes, which
-        // `covey doctor` tells apart.
-        let is_expected_miss =
-            miss_evidence.known_tokens >= decision.prediction.claimed_tokens + THRASHED_TOKENS_MIN;
+        // Only misses that a lack of cache memory explains count as thrashing. An unexpected miss has many possible
+        // causes, which `covey doctor` tells apart.
+        let is_expected_miss = miss_evidence.is_cache_full
+            || miss_evidence.known_tokens
+                >= decision.prediction.claimed_tokens + THRASHED_TOKENS_MIN;
         if is_expected_miss && miss_evidence.unused_for < BRIEF_PAUSE + self.queue_time {
             counts.thrashed_tokens = causes.evicted;
         }

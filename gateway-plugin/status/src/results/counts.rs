@@ -172,6 +172,10 @@ counts! {
     elsewhere_tokens,
     /// Tokens that missed because the worker that cached them stopped, restarted or left.
     lost_tokens,
+    /// Tokens that missed although they were predicted to be cached, and the requests in flight fitted into the cache.
+    unexpected_tokens,
+    /// The `predicted_tokens` at workers whose requests in flight exceeded their cache.
+    crowded_tokens,
     /// Evicted tokens from conversations that had paused only briefly.
     thrashed_tokens,
 
@@ -204,6 +208,16 @@ impl Counts {
             sum.add(counts);
         }
         sum
+    }
+
+    /// Returns the `unexpected_tokens`, or 0 if at least as many tokens were evicted. The caches are then too small, and
+    /// the router merely failed to foresee some of their evictions.
+    pub(crate) const fn unexplained_tokens(&self) -> u64 {
+        if self.unexpected_tokens > self.evicted_tokens {
+            self.unexpected_tokens
+        } else {
+            0
+        }
     }
 
     /// Returns the number of requests that were valid and passed the rate limits.

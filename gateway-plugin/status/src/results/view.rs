@@ -81,6 +81,8 @@ pub struct MissCauses {
     pub elsewhere: f64,
     /// The worker that cached the tokens had stopped, restarted or left.
     pub lost: f64,
+    /// The tokens were predicted to be cached, and the cache had room for them.
+    pub unexpected: f64,
 }
 
 /// A request's latency breakdown, in milliseconds.
@@ -152,12 +154,17 @@ impl MissCauses {
         let total = counts.new_tokens
             + counts.evicted_tokens
             + counts.elsewhere_tokens
-            + counts.lost_tokens;
+            + counts.lost_tokens
+            + counts.unexpected_tokens;
+        let unexplained_tokens = counts.unexplained_tokens();
+        let evicted_tokens = counts.evicted_tokens + counts.unexpected_tokens - unexplained_tokens;
+
         Some(Self {
             new: rounded_fraction(counts.new_tokens, total)?,
-            evicted: rounded_fraction(counts.evicted_tokens, total)?,
+            evicted: rounded_fraction(evicted_tokens, total)?,
             elsewhere: rounded_fraction(counts.elsewhere_tokens, total)?,
             lost: rounded_fraction(counts.lost_tokens, total)?,
+            unexpected: rounded_fraction(unexplained_tokens, total)?,
         })
     }
 }

@@ -105,6 +105,26 @@ fn incidents(seconds: u64, keys: &str) -> Vec<String> {
 }
 
 #[test]
+fn thrashing_is_not_blamed_on_a_chat_template() {
+    for omits_cached_tokens in [false, true] {
+        for traffic in [
+            "workload = { kind = 'coding-agents', clients = 210 }",
+            "workload = { kind = 'coding-agents', clients = 250 }",
+            "workload = { kind = 'chat', sessions = '10/s' }\nengine.cache_tokens = 40_000",
+        ] {
+            let keys = format!("{traffic}\nengine.omit_cached_tokens = {omits_cached_tokens}");
+            let mut actions = BTreeSet::new();
+            watch(180, &keys, |snapshot, _| {
+                actions.extend(snapshot.incidents.iter().map(|it| it.action.clone()));
+            });
+
+            let advice = format!("{actions:?}");
+            assert!(!advice.contains("chat template"), "{keys}: {advice}");
+        }
+    }
+}
+
+#[test]
 fn simulated_faults_are_named_within_a_minute() {
     let agents = "workload = { kind = 'agents', sessions = '3/s' }";
     assert_eq!(

@@ -106,6 +106,7 @@ pub(super) fn notes(model: &ModelView) -> Vec<String> {
             (causes.evicted, "evicted"),
             (causes.elsewhere, "cached at another worker"),
             (causes.lost, "lost with a worker"),
+            (causes.unexpected, "unexpected"),
         ]
         .map(|(ratio, cause)| format!("{} {cause}", percent(Some(ratio))));
         notes.push(format!("cache misses for {name}: {}", parts.join(", ")));

@@ -128,6 +128,7 @@ fn write_breakdowns(page: &mut Page<'_>, subject: &str, rows: &[Row<'_>]) -> Res
                 ("evicted", misses.evicted),
                 ("elsewhere", misses.elsewhere),
                 ("lost", misses.lost),
+                ("unexpected", misses.unexpected),
             ] {
                 causes.push((with_label(("cause", cause)), ratio));
             }

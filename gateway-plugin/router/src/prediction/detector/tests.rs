@@ -11,6 +11,7 @@ fn seen(predicted: u64, reported: u64) -> Observation {
         block_tokens: 16,
         is_estimate: false,
         known_tokens: 0,
+        is_cache_full: false,
         tenant: 0,
         kind: RequestKind::Chat,
     }
@@ -103,6 +104,22 @@ fn differences_of_salted_requests_only_show_the_salt() {
         ..seen(0, 160)
     });
     assert_eq!(named(FeedState::None, all), Some(Mismatch::Unknown));
+}
+
+#[test]
+fn hits_on_a_system_prompt_do_not_hide_lost_histories_but_a_full_cache_explains_them() {
+    let turns = |is_cache_full| {
+        (1..=20).map(move |turn| Observation {
+            is_estimate: true,
+            is_cache_full,
+            ..seen(if turn % 4 == 0 { 1_024 } else { 8_192 }, 1_024)
+        })
+    };
+    assert_eq!(
+        named(FeedState::None, turns(false)),
+        Some(Mismatch::NotCached)
+    );
+    assert_eq!(named(FeedState::None, turns(true)), None);
 }
 
 #[test]

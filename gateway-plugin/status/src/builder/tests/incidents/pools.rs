@@ -173,3 +173,31 @@ fn predicted_evictions_are_no_alarm_if_the_engines_find_the_tokens() {
         assert_eq!(state(rig.run(0)).1, expected);
     }
 }
+
+#[test]
+fn lost_hits_are_blamed_on_cache_memory_only_if_the_requests_in_flight_do_not_fit() {
+    for (crowded_tokens, cause) in [(0, "chat template"), (770, "do not fit")] {
+        let counts = Counts {
+            requests: 1,
+            good: 1,
+            looked_up_tokens: 1_000,
+            predicted_tokens: 770,
+            crowded_tokens,
+            ..Counts::default()
+        };
+
+        let mut rig = Rig::running();
+        for _ in 0..50 {
+            rig.results[1].add(Subject::Worker("w0".into()), &counts);
+            engine(&mut rig)
+                .cache
+                .get_or_insert_default()
+                .queried_tokens += 1_000;
+            rig.run(1);
+        }
+
+        let action = &rig.run(0).incidents[0].action;
+        assert!(action.contains(cause), "{action}");
+        assert_eq!(action.contains("Add workers"), crowded_tokens > 0);
+    }
+}
