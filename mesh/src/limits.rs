@@ -94,6 +94,8 @@ pub(crate) const PUSH_QUEUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub const REPLICA_IDS_MAX: usize = 4_096;
 /// Maximum number of received chunks that can wait for the op or repair reply that uses them.
 pub(crate) const STAGED_MAX: usize = 16_384;
+/// Maximum number of held ops that are searched at once for prefixes to prefetch.
+pub(crate) const LOOKAHEAD_OPS_MAX: usize = 4_096;
 
 // --- Peers ---
 

@@ -9,25 +9,26 @@
 //! conversation, and nobody has to track what a peer has.
 //!
 //! A receiver can still lack an op's prefix: the earlier op is in another log and has not arrived yet, or the prefix was
-//! evicted here during a partition. The log then waits while the receiver requests the prefix from a peer.
+//! evicted here during a partition. The log then waits while the receiver requests the prefix from a peer. After a
+//! partition, thousands of ops can lack their prefix, so the receiver also *prefetches* those of the following ops.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use covey_crdt::chain::{ChainChunk, Tags, Tip};
 use covey_crdt::change::{BlockRef, Change, RunId};
 use covey_crdt::codec::{DecodeError, decode_chunks, encode_chunks};
-use covey_crdt::hash::PathId;
+use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::op::Op;
 use covey_crdt::table::Table;
 use covey_crdt::timestamp::Timestamp;
 use serde_bytes::ByteBuf;
 
-use super::Logs;
+use super::{Logs, ReceivedOp};
 use crate::class::Class;
 use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{BULK_FRAME_MS_MAX, STAGED_MAX};
+use crate::limits::{BULK_FRAME_MS_MAX, LOOKAHEAD_OPS_MAX, STAGED_MAX};
 use crate::members::Members;
 use crate::observe::mesh_event::MeshEvent;
 use crate::wire::{ContentReply, ContentRequest, Message, OpRow, RepairContent, RowReader};
@@ -40,6 +41,9 @@ pub(crate) struct Content {
     staged: VecDeque<(MonoTime, BlockRef)>,
     /// The prefix that each blocked gateway log is waiting for.
     missing: BTreeMap<ReplicaId, MissingPrefix>,
+    /// The prefixes that were requested for held ops before their turn, each with the time from which it may be
+    /// requested again.
+    prefetched: BTreeMap<PathId, MonoTime>,
     /// For each peer that this node is repairing, the depth up to which the session has sent each run.
     sent_depths: BTreeMap<ReplicaId, Table<RunId, u32>>,
 }
@@ -70,13 +74,14 @@ impl Content {
             return;
         }
 
+        let retry_at = self.prefetched.remove(&tip.path);
         let prefix = MissingPrefix {
             tip,
             op_timestamp,
             op_sender,
             received_depth: 0,
-            attempts: 0,
-            retry_at: MonoTime::default(),
+            attempts: u32::from(retry_at.is_some()),
+            retry_at: retry_at.unwrap_or_default(),
         };
         self.missing.insert(writer, prefix);
     }
@@ -245,6 +250,10 @@ impl Logs {
 impl Logs {
     /// Applies the ops whose missing prefix has arrived, and requests the prefixes that are still missing.
     pub(crate) fn resolve_missing_content(&mut self, ctx: &mut Context, members: &Members) {
+        // A blocked peer drops requests, so an unanswered prefetch counts as never sent.
+        let prefetched = &mut self.content.prefetched;
+        prefetched.retain(|_, retry_at| ctx.now < *retry_at);
+
         self.apply_unblocked(ctx);
 
         // Without a claim or a held op, nothing is waiting for a prefix any more.
@@ -291,6 +300,7 @@ impl Logs {
         let oldest_pulled = self.oldest_pulled_timestamp(ctx.now, members);
         let oldest_missing = blocked_timestamps.chain(oldest_pulled).min();
 
+        let mut has_backlog = false;
         for prefix in self.content.missing.values_mut() {
             // A node that catches up on several logs will probably find the prefix among their older ops.
             let waits_for_older_ops =
@@ -308,18 +318,111 @@ impl Logs {
                 continue;
             };
 
+            let is_first_request = prefix.attempts == 0 && prefix.received_depth == 0;
+            has_backlog |= is_first_request && ctx.is_old(prefix.op_timestamp);
+
             let backoff = 2_u64.saturating_pow(prefix.attempts);
             let timeout_ms = members.retry_timeout_ms().saturating_mul(backoff);
             prefix.retry_at = ctx.now.plus_ms(timeout_ms.min(BULK_FRAME_MS_MAX));
             prefix.attempts += 1;
 
-            let request = ContentRequest {
-                tip: encode_tip(prefix.tip),
-                after: prefix.received_depth,
-            };
-            ctx.record_event(MeshEvent::ContentRequested);
-            ctx.send(source, Class::Control, &Message::ContentRequest(request));
+            request_content(ctx, source, prefix.tip, prefix.received_depth);
         }
+
+        if has_backlog {
+            self.prefetch(ctx, members);
+        }
+    }
+
+    /// Requests about a frame's worth of the prefixes that the next held ops lack. A prefix that does not arrive
+    /// is requested again when its op's turn comes.
+    fn prefetch(&mut self, ctx: &mut Context, members: &Members) {
+        let blocking = self.content.missing.values();
+        let requested = blocking.filter(|prefix| prefix.attempts > 0);
+        let requested: BTreeSet<PathId> = requested.map(|prefix| prefix.tip.path).collect();
+
+        let ops = self.next_held_ops(ctx.now, members);
+        let lacking = self.lacking_prefixes(&ops);
+
+        let previous = std::mem::take(&mut self.content.prefetched);
+        let mut bytes = 0;
+        for (tip, sender) in lacking {
+            if requested.contains(&tip.path) || !members.is_accepted(sender) {
+                continue;
+            }
+
+            bytes += Tip::BYTES + size_of::<BlockHash>() * tip.depth as usize;
+            if bytes > ctx.sizes.frame_bytes {
+                break;
+            }
+
+            let retry_at = previous.get(&tip.path).copied().unwrap_or_else(|| {
+                request_content(ctx, sender, tip, 0);
+                ctx.now.plus_ms(members.retry_timeout_ms())
+            });
+            self.content.prefetched.insert(tip.path, retry_at);
+        }
+    }
+
+    /// Returns the next ops of the blocked logs, oldest first. The list ends where an op is missing from it that could
+    /// supply a later one's prefix.
+    fn next_held_ops(&self, now: MonoTime, members: &Members) -> Vec<&ReceivedOp> {
+        let pulled_logs = self.pulled_logs(now, members);
+        let unblocked = pulled_logs
+            .iter()
+            .filter(|writer| !self.content.missing.contains_key(writer));
+        let mut horizons: Vec<_> = unblocked
+            .map(|writer| self.next_timestamp_min(*writer))
+            .collect();
+
+        let ops_per_log = LOOKAHEAD_OPS_MAX.div_ceil(self.content.missing.len());
+        let mut ops: Vec<&ReceivedOp> = Vec::new();
+        for writer in self.content.missing.keys() {
+            let positions = (self.vector.seq(*writer) + 1..).take(ops_per_log);
+            let held = positions.map_while(|seq| self.gateways.held_at(writer, &seq));
+            let held: Vec<&ReceivedOp> = held.map(AsRef::as_ref).collect();
+
+            if held.len() == ops_per_log || pulled_logs.contains(writer) {
+                horizons.extend(held.last().map(|last| last.op.timestamp()));
+            }
+            ops.extend(held);
+        }
+
+        if let Some(horizon) = horizons.into_iter().min() {
+            ops.retain(|held| held.op.timestamp() <= horizon);
+        }
+        ops.sort_by_key(|held| held.op.timestamp());
+        ops
+    }
+
+    /// Returns the prefixes that `ops` need, and that neither the chain store nor an earlier one of them has. Each
+    /// comes with the peer that sent its op.
+    fn lacking_prefixes(&self, ops: &[&ReceivedOp]) -> Vec<(Tip, ReplicaId)> {
+        let mut unresolved: BTreeSet<PathId> = ops
+            .iter()
+            .filter_map(|held| held.prefix())
+            .filter(|prefix| self.replica.chains().resolve(*prefix).is_none())
+            .map(|prefix| prefix.path)
+            .collect();
+
+        let mut lacking = Vec::new();
+        for held in ops {
+            if let Some(prefix) = held.prefix()
+                && unresolved.remove(&prefix.path)
+            {
+                lacking.push((prefix, held.sender));
+            }
+
+            // A later turn of the conversation can build on any block that this op adds.
+            if let Some(chunk) = &held.chunk {
+                let mut path = chunk.base.path;
+                for hash in &chunk.hashes {
+                    path = path.child(*hash);
+                    unresolved.remove(&path);
+                }
+            }
+        }
+        lacking
     }
 
     /// Replies to a content request with one chunk. Returns `false` if the request is invalid.
@@ -363,6 +466,8 @@ impl Logs {
             prefix.tip == tip && prefix.received_depth == reply.request.after
         };
 
+        self.content.prefetched.remove(&tip.path);
+
         let Some(chunk) = decode_chunk(&reply.chunk)? else {
             return Ok(self.content.missing.values().any(is_answered));
         };
@@ -378,6 +483,16 @@ impl Logs {
         }
         Ok(false)
     }
+}
+
+/// Asks a peer for the chain that ends at `tip`, of which this node has the first `after` blocks.
+fn request_content(ctx: &mut Context, peer: ReplicaId, tip: Tip, after: u32) {
+    let request = ContentRequest {
+        tip: encode_tip(tip),
+        after,
+    };
+    ctx.record_event(MeshEvent::ContentRequested);
+    ctx.send(peer, Class::Control, &Message::ContentRequest(request));
 }
 
 /// Decodes a field that holds at most one chunk.

@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use covey_crdt::chain::ChainChunk;
+use covey_crdt::chain::{ChainChunk, Tip};
 use covey_crdt::codec::{DecodeError, decode_op, decode_stored, encode_op, encode_stored};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::lattice::Merged;
@@ -57,6 +57,16 @@ pub(crate) struct ReceivedOp {
     /// The last hashes of the op's chain.
     chunk: Option<ChainChunk>,
     sender: ReplicaId,
+}
+
+impl ReceivedOp {
+    /// Returns the part of the op's chain that the receiver must already have, or `None` for an op without a chain.
+    fn prefix(&self) -> Option<Tip> {
+        match &self.chunk {
+            Some(chunk) => Some(chunk.base),
+            None => self.op.tip(),
+        }
+    }
 }
 
 /// A received feed op that cannot be applied yet.

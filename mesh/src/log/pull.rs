@@ -133,10 +133,7 @@ impl Logs {
         members: &Members,
         plans: &mut BTreeMap<ReplicaId, PeerPull>,
     ) {
-        let requested = self.pulls.in_progress(ctx.now, members);
-        let requested: BTreeSet<ReplicaId> = requested
-            .flat_map(|pull| pull.gateways.iter().map(|(writer, _)| *writer))
-            .collect();
+        let requested = self.pulled_logs(ctx.now, members);
         let can_hold_more = self.gateways.held_bytes() + PULL_BYTES_MAX <= ctx.sizes.held_bytes / 2;
 
         for writer in self
@@ -310,14 +307,19 @@ impl Logs {
         now: MonoTime,
         members: &Members,
     ) -> Option<Timestamp> {
+        let logs = self.pulled_logs(now, members).into_iter();
+        logs.map(|writer| self.next_timestamp_min(writer)).min()
+    }
+
+    /// Returns the gateway logs from which pulled ops are on their way.
+    pub(super) fn pulled_logs(&self, now: MonoTime, members: &Members) -> BTreeSet<ReplicaId> {
         let pulls = self.pulls.in_progress(now, members);
         let logs = pulls.flat_map(|pull| &pull.gateways);
-        logs.map(|(writer, _)| self.next_timestamp_min(*writer))
-            .min()
+        logs.map(|(writer, _)| *writer).collect()
     }
 
     /// Returns a lower bound for the timestamp of the next op in the log of `writer`.
-    fn next_timestamp_min(&self, writer: ReplicaId) -> Timestamp {
+    pub(super) fn next_timestamp_min(&self, writer: ReplicaId) -> Timestamp {
         let next_seq = self.vector.seq(writer) + 1;
         if let Some(next) = self.gateways.held_at(&writer, &next_seq) {
             return next.op.timestamp();

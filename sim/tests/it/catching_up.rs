@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use covey_mesh::limits::LOG_AGE_MS;
 use covey_simulator::compare::{Results, compare};
 use covey_simulator::scenario::file::{Overrides, Scenario};
 use rayon::prelude::*;
@@ -28,10 +29,13 @@ const SHORT_CONVERSATIONS: &str = "[workload]
     token_ids = true";
 
 fn run(keys: &str, workload: &str) -> Results {
-    let text = format!("{keys}\n{FLEET}\n{workload}");
-    let scenario = Scenario::parse(&text, Path::new("test"), Overrides::default()).unwrap();
+    run_scenario(&format!("{keys}\n{FLEET}\n{workload}"))
+}
+
+fn run_scenario(text: &str) -> Results {
+    let scenario = Scenario::parse(text, Path::new("test"), Overrides::default()).unwrap();
     let mut comparison = compare(&scenario, &|_, _| {}).unwrap();
-    comparison.methods.remove(0).mean
+    comparison.methods.remove(0).runs.remove(0).results
 }
 
 /// Cuts the mesh in half for `cut_s`, on links with several multiples of the steady traffic. Checks that healing takes
@@ -57,12 +61,66 @@ pub(crate) fn check_healing(gateways: u64, cut_s: u64) {
             last = gateways / 2 - 1,
         );
 
-        let converge_s = run(&keys, SHORT_CONVERSATIONS).faults[0].converge_s;
+        let results = run(&keys, SHORT_CONVERSATIONS);
+        let converge_s = results.faults[0].converge_s;
         assert!(
             converge_s.is_some_and(|converge_s| converge_s <= bound_s),
             "{gateways} gateways, {factor} times the traffic: {converge_s:?} instead of {bound_s:.1} s"
         );
+
+        // That time covers only the updates from before the cut ended, so check the later ones too. A repair and the
+        // pull that follows it both carry those, which takes longer on the thinnest links (see `docs/protocol.md`).
+        let needs_repair = cut_s * 1_000 > LOG_AGE_MS;
+        if needs_repair && factor < 2.0 {
+            return;
+        }
+
+        let samples = results.mesh.unwrap().over_time;
+        let at_bound = samples
+            .iter()
+            .rfind(|sample| sample.at_s <= 10.0 + cut_s as f64 + bound_s);
+        let lags_s = &at_bound.unwrap().lags_s;
+        assert!(
+            lags_s.iter().all(|lag_s| lag_s.unwrap() < 1.0),
+            "{gateways} gateways, {factor} times the traffic: lags of {lags_s:?} after {bound_s:.1} s"
+        );
     });
+}
+
+/// Hazard: one side evicts the conversations that the other side continues. Each of their ops then lacks its prefix,
+/// and costs a round trip.
+#[test]
+fn a_partition_heals_quickly_although_one_side_has_evicted_the_prefixes() {
+    const WORKLOADS: &str = "[[workload]]
+        zone = 'chat'
+        sessions = '8/s'
+        prompt_tokens = '200..600'
+        followup_tokens = 100
+        output_tokens = 10
+        turns = '4..8'
+        pause = { mean = '15s' }
+        [[workload]]
+        zone = 'batch'
+        sessions = '8/s'
+        prompt_tokens = 10_000
+        output_tokens = 5
+        turns = 1";
+    let text = format!(
+        "gateways = 4
+        workers = 4
+        seeds = 1
+        compare = ['covey']
+        warmup = '40s'
+        duration = '100s'
+        zone = [{{ name = 'batch' }}, {{ name = 'chat' }}]
+        network.delay = '60ms'
+        fault = [{{ partition = 'gw-2..3', at = '45s', for = '35s' }}]
+        engine = {{ cache_tokens = 800_000, prefill_tokens_per_s = 320_000, attention_tokens = 0 }}
+        {WORKLOADS}"
+    );
+
+    let converge_s = run_scenario(&text).faults[0].converge_s;
+    assert!(converge_s.unwrap() <= 5.0, "{converge_s:?}");
 }
 
 #[test]
