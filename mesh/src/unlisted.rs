@@ -32,8 +32,16 @@ use crate::workers::{Workers, publish_labels};
 pub(crate) struct Unlisted {
     /// The workers in this gateway's zone that it has stopped listing.
     departures: BTreeMap<WorkerId, Departure>,
-    /// When each worker was first found missing from every linked gateway's list.
-    since: BTreeMap<WorkerId, MonoTime>,
+    /// The workers that are missing from every linked gateway's list.
+    absences: BTreeMap<WorkerId, Absence>,
+}
+
+/// How long a worker has been unlisted, and how long its feed has stood still.
+#[derive(Clone, Debug)]
+struct Absence {
+    since: MonoTime,
+    feed_head: Option<StoredKey>,
+    feed_moved_at: MonoTime,
 }
 
 /// First-hand evidence that a worker has left.
@@ -113,7 +121,7 @@ impl Unlisted {
     }
 
     /// Bounds the memory of all unlisted workers, including those whose departure nobody saw (I9). Expires their feeds
-    /// after `ttl_ms`, and removes the oldest workers if the replica has more than [`WORKERS_KEPT`].
+    /// after `ttl_ms` without a new op, and removes the oldest workers if the replica has more than [`WORKERS_KEPT`].
     pub(crate) fn collect(
         &mut self,
         ctx: &mut Context,
@@ -122,22 +130,32 @@ impl Unlisted {
         workers: &mut Workers,
         ttl_ms: u64,
     ) {
-        let previous = std::mem::take(&mut self.since);
+        let mut previous = std::mem::take(&mut self.absences);
         for worker in loads.unlisted(&logs.replica) {
-            let since = previous.get(worker).copied().unwrap_or(ctx.now);
-            self.since.insert(worker.clone(), since);
+            let mut absence = previous.remove(worker).unwrap_or(Absence {
+                since: ctx.now,
+                feed_head: None,
+                feed_moved_at: ctx.now,
+            });
+
+            // In a partial partition, a live worker's feed still arrives through other gateways.
+            let feed_head = logs.feed_head(worker);
+            if absence.feed_head.as_ref() != feed_head {
+                absence.feed_head = feed_head.cloned();
+                absence.feed_moved_at = ctx.now;
+            }
+            self.absences.insert(worker.clone(), absence);
         }
 
         // The wait gives service discovery and newly linked peers time to report their lists.
         let mut candidates = Vec::new();
-        for (worker, since) in &self.since {
-            let unlisted_ms = ctx.now.since_ms(*since);
-            if unlisted_ms < UNLISTED_MS {
+        for (worker, absence) in &self.absences {
+            if ctx.now.since_ms(absence.since) < UNLISTED_MS {
                 continue;
             }
 
-            candidates.push((*since, worker));
-            if unlisted_ms >= ttl_ms {
+            candidates.push((absence.since, worker));
+            if ctx.now.since_ms(absence.feed_moved_at) >= ttl_ms {
                 expire_feed(ctx, logs, worker);
             }
         }

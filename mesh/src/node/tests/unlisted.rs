@@ -142,6 +142,27 @@ fn the_feed_of_an_unlisted_worker_expires() {
     assert_eq!(net.incarnation(bystander).counter, 1);
 }
 
+/// Hazard: a gateway that cannot reach a worker's zone empties a feed that still arrives through a third gateway.
+#[test]
+fn a_feed_that_keeps_moving_does_not_expire() {
+    let mut net = feed_fixtures::mesh(&["a"]);
+    let relay = net.join("relay");
+    net.link(0, relay);
+    let config = NodeConfig {
+        placement_ttl_ms: 2 * REMOVAL_MS,
+        ..config("b")
+    };
+    let bystander = net.add(config, Sizes::default());
+    net.link(relay, bystander);
+
+    for position in 0..4 {
+        feed_fixtures::read(&mut net, position);
+        net.run(REMOVAL_MS);
+    }
+
+    assert_eq!(feed_fixtures::position(&net, bystander), Some(3));
+}
+
 /// Hazard: a gateway that has just started cannot tell workers that left long ago from those that were just cut off.
 #[test]
 fn a_crowded_replica_removes_only_its_excess_and_keeps_recently_used_workers() {
