@@ -79,6 +79,25 @@ async fn an_added_worker_does_not_inherit_the_drain_of_an_unlisted_one() {
     until_used(&new, &retired, "a").await;
 }
 
+/// Hazard: a script stages a worker with `add` and `drain`, and publishing the addition undoes the drain.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_right_after_an_addition_lasts() {
+    let mesh = Mesh::new().unwrap();
+    let listed = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let staged = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let first = Process::start(&listed, &[&mesh.add_member("a"), FAST_PROBES, ALLOWED]).await;
+    let second = Process::start(&listed, &[&mesh.add_member("b"), FAST_PROBES, ALLOWED]).await;
+
+    let addition = format!("staged={}", staged.url());
+    assert_eq!(workers(&first, &["add", &addition]).0, Some(0));
+    assert_eq!(workers(&first, &["drain", "staged"]).0, Some(0));
+
+    until("the peer has the worker and its drain", || {
+        state(&second, "staged").as_deref() == Some("drained")
+    })
+    .await;
+}
+
 /// Hazard: an operator changes a worker on one gateway, and the others do not know it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_is_added_drained_and_removed_on_all_gateways() {

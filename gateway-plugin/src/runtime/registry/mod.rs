@@ -65,9 +65,6 @@ struct Addition {
     spec: WorkerSpec,
     /// Whether the worker was just added here and has no live record yet. If so, an existing tombstone is ignored.
     is_new: bool,
-    /// Whether a record has had this addition's settings. Until then, any drain is left from an earlier worker with the
-    /// same ID.
-    is_published: bool,
     /// The worker's first incarnation counter after it was added, or 0 while it is new.
     counter: u64,
 }
@@ -126,17 +123,37 @@ impl Registry {
             );
         }
 
+        self.end_earlier_drain(&spec.id);
         state.added.insert(
             spec.id.clone(),
             Addition {
                 spec,
                 is_new: true,
-                is_published: false,
                 counter: 0,
             },
         );
         self.changed.notify_one();
         Ok(self.configure(&state.configured, &state.added)?)
+    }
+
+    /// Ends the drain that an unlisted worker with this ID may have left behind. The later sync cannot do that, because
+    /// the operator may drain the new worker before it runs.
+    fn end_earlier_drain(&self, worker: &WorkerId) {
+        let link = self.router.link();
+        let mut records = link.records().into_iter();
+        let Some(mut record) = records.find(|record| record.worker == *worker) else {
+            return;
+        };
+
+        if Drain::from_record(&record).is_some() {
+            record
+                .labels
+                .retain(|label| Drain::from_label(label).is_none());
+            link.submit(Local::Labelled {
+                worker: record.worker,
+                labels: record.labels,
+            });
+        }
     }
 
     /// Removes a worker from the mesh. Returns `false` if the mesh thread's queue is full.
@@ -261,10 +278,7 @@ impl Registry {
         }
 
         match Addition::from_record(record) {
-            Some(published) if published.order() == entry.order() => {
-                entry.is_published = true;
-                false
-            }
+            Some(published) if published.order() == entry.order() => false,
             Some(published) if published.order() > entry.order() => {
                 info!(worker = %id, url = published.spec.url, "the worker was added again on another gateway");
                 *entry = published;
@@ -291,7 +305,6 @@ impl Addition {
         Some(Self {
             spec: labels::decode(record)?,
             is_new: false,
-            is_published: true,
             counter: counter.unwrap_or_default(),
         })
     }
@@ -306,7 +319,6 @@ impl Addition {
     fn labels(&self, record: &WorkerView) -> Vec<Arc<str>> {
         let counter = format!("added={}", self.counter).into();
         labels::others(record)
-            .filter(|label| self.is_published || Drain::from_label(label).is_none())
             .chain(labels::encode(&self.spec))
             .chain([counter])
             .collect()
