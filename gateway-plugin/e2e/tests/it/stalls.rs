@@ -67,6 +67,22 @@ async fn is_silent(response: &mut Response) -> bool {
     timeout(LONG_PAUSE, response.chunk()).await.is_err()
 }
 
+/// Hazard: the engine's metrics stand still during a long prefill, which is then cancelled and started again elsewhere.
+#[tokio::test]
+async fn a_long_prompt_stays_for_as_long_as_its_prefill_could_take() {
+    let (gateway, engines) = start(&[]).await;
+    let body = chat_body(&"word".repeat(32_000), true);
+    let response = tokio::spawn(text_of(gateway.post(CHAT).json(&body)));
+    let (holder, other) = holder_and_other(&engines).await;
+
+    holder.state().is_generating = false;
+    outlast_stall_detection(holder).await;
+    assert_eq!(other.state().accepted, 0);
+
+    holder.release(1);
+    assert_served(response).await;
+}
+
 #[tokio::test]
 async fn a_request_leaves_a_stalled_worker_but_not_a_busy_one() {
     let case = async |is_stream| {

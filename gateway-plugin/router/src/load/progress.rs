@@ -6,7 +6,11 @@
 //! The rate is the total of the tokens that left the queue, divided by the total time between those events, so it
 //! accounts for prompts that are batched together. The estimated progress never exceeds the queue, which limits the
 //! effect of a wrong rate.
+//!
+//! A non-streaming request shows no first token, so the rate that is measured from such requests is much too low. The
+//! engine's metrics therefore overrule the estimate of their queue (I17).
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -95,6 +99,18 @@ impl PrefillRate {
         (self.tokens_per_us() * micros(duration) as f64) as u64
     }
 
+    /// Returns the time that a prefill of `tokens` takes.
+    fn time_for(&self, tokens: u64) -> Duration {
+        Duration::from_micros((tokens as f64 / self.tokens_per_us()) as u64)
+    }
+
+    /// Returns how long a prefill of `tokens` can plausibly take. A long prompt is slower per token than the average
+    /// one, so this assumes half of the measured or the default rate, whichever is lower.
+    pub(crate) fn time_max_for(&self, tokens: u64) -> Duration {
+        let tokens_per_us = self.tokens_per_us().min(PRIOR_TOKENS_PER_S / 1e6) / 2.0;
+        Duration::from_micros((tokens as f64 / tokens_per_us) as u64)
+    }
+
     /// Returns the measured rate, or a conservative default.
     pub(crate) fn tokens_per_us(&self) -> f64 {
         self.tokens_per_s().unwrap_or(PRIOR_TOKENS_PER_S) / 1e6
@@ -157,6 +173,23 @@ impl Batch {
     }
 }
 
+/// The non-streaming prompts from all gateways that may not have been prefilled yet.
+#[derive(Debug, Default)]
+struct NonStreamingQueue {
+    /// The prompts, oldest first.
+    prompts: VecDeque<QueuedPrompt>,
+    /// Whether the last scrape showed that nothing waits in the engine.
+    is_empty_at_engine: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct QueuedPrompt {
+    tokens: u64,
+    sent_at: Instant,
+    /// When its prefill should be done, as estimated when it was sent.
+    due_at: Instant,
+}
+
 /// The prefill progress of one worker. The methods take the pool's rate, which applies until the worker has its own.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
@@ -166,6 +199,7 @@ pub(crate) struct Progress {
     /// When the prefills of non-streaming requests should be done. Such requests have no first token that would show
     /// it.
     non_streaming_until: AtomicInstant,
+    non_streaming: Mutex<NonStreamingQueue>,
     own: PrefillRate,
     /// The latest batch, if it has had only short prefills so far.
     short_batch: Mutex<Option<Batch>>,
@@ -195,14 +229,56 @@ impl Progress {
         }
 
         if added.non_streaming_tokens > 0 {
-            let tokens = self
-                .non_streaming_left(before, pool, now)
-                .saturating_add(added.non_streaming_tokens);
-            // Use the pool's rate. The worker's own may come from one rough measurement, and an overestimate would
-            // attract all requests.
-            let duration = Duration::from_micros((tokens as f64 / pool.tokens_per_us()) as u64);
-            self.non_streaming_until.set(now + duration);
+            let left = self.non_streaming_left(before, pool, now);
+            self.add_non_streaming(left, added.non_streaming_tokens, pool, now);
         }
+    }
+
+    /// Queues a non-streaming prompt of `tokens` behind the `left` tokens of earlier ones.
+    fn add_non_streaming(&self, left: u64, tokens: u64, pool: &PrefillRate, now: Instant) {
+        let mut queue = self.non_streaming.lock();
+
+        // Without streams, the measured rate equals the arrival rate, so the estimate would build up a queue that the
+        // engine does not have.
+        let queued_tokens = if queue.is_empty_at_engine && !pool.is_from_stream() {
+            left.max(tokens)
+        } else {
+            left.saturating_add(tokens)
+        };
+
+        // Use the pool's rate. The worker's own may come from one rough measurement, and an overestimate would
+        // attract all requests.
+        let due_at = now + pool.time_for(queued_tokens);
+        self.non_streaming_until.set(due_at);
+
+        let prompts = &mut queue.prompts;
+        while prompts.pop_front_if(|first| first.due_at <= now).is_some() {}
+        prompts.push_back(QueuedPrompt {
+            tokens,
+            sent_at: now,
+            due_at,
+        });
+    }
+
+    /// Bounds the queue of non-streaming prompts by a scrape that found `waiting` requests in the engine's queue. The
+    /// scrape may have overtaken the prompts that were sent after `as_of`.
+    pub(crate) fn on_scrape(&self, waiting: u32, as_of: Instant, pool: &PrefillRate, now: Instant) {
+        let mut queue = self.non_streaming.lock();
+        queue.is_empty_at_engine = waiting == 0;
+
+        // Engines start requests in arrival order, and the one that is being prefilled already counts as running.
+        let unfinished = waiting as usize + 1;
+        let prompts = &mut queue.prompts;
+        let arrived = prompts.partition_point(|prompt| prompt.sent_at <= as_of);
+        prompts.drain(..arrived.saturating_sub(unfinished));
+
+        let tokens = prompts
+            .iter()
+            .map(|prompt| prompt.tokens)
+            .fold(0, u64::saturating_add);
+        let due_at = now + pool.time_for(tokens);
+        self.non_streaming_until
+            .set(due_at.min(self.non_streaming_until.get()));
     }
 
     /// Returns how many of the queued tokens in `load` have probably not been prefilled yet.
@@ -375,6 +451,51 @@ mod tests {
             0,
             "the clock went back"
         );
+    }
+
+    #[test]
+    fn a_scrape_bounds_the_queue_of_the_non_streaming_prompts_that_were_sent_before_it() {
+        let progress = Progress::default();
+        let pool = PrefillRate::default();
+        let mut load = Load::default();
+        for (sent_ms, tokens) in [(0, 40_000), (100, 20_000), (200, 8_000), (300, 4_000)] {
+            let prompt = Load {
+                requests: 1,
+                queued_tokens: tokens,
+                non_streaming_tokens: tokens,
+                pinned_tokens: tokens,
+            };
+            progress.added(load, prompt, &pool, at(sent_ms));
+            load = load.plus(prompt);
+        }
+
+        let left_after_scrape = |waiting| {
+            progress.on_scrape(waiting, at(250), &pool, at(300));
+            progress.left(load, &pool, at(300))
+        };
+        assert_eq!([9, 1, 0].map(left_after_scrape), [70_800, 32_000, 12_000]);
+    }
+
+    #[test]
+    fn non_streaming_prompts_pile_up_only_while_the_engine_has_a_queue() {
+        for (waiting, expected_tokens) in [(0, 8_000), (1, 80_000)] {
+            let progress = Progress::default();
+            let pool = PrefillRate::default();
+            progress.on_scrape(waiting, at(0), &pool, at(0));
+
+            let prompt = Load {
+                requests: 1,
+                queued_tokens: 8_000,
+                non_streaming_tokens: 8_000,
+                pinned_tokens: 8_000,
+            };
+            let mut load = Load::default();
+            for _ in 0..10 {
+                progress.added(load, prompt, &pool, at(100));
+                load = load.plus(prompt);
+            }
+            assert_eq!(progress.left(load, &pool, at(100)), expected_tokens);
+        }
     }
 
     #[test]

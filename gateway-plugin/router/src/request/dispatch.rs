@@ -486,6 +486,12 @@ impl Dispatch {
             return None;
         }
 
+        // An engine's metrics can stand still until a long prefill ends.
+        let prompt_tokens = self.request.expected_prompt_tokens();
+        if worker.health().stalled_for() < worker.prefill_rate().time_max_for(prompt_tokens) {
+            return None;
+        }
+
         let fleet = self.dispatcher.fleet.snapshot();
         let model = fleet.models().find(self.model_name().as_deref())?;
         let next = self.attempt_after(worker);

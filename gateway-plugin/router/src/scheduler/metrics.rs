@@ -204,6 +204,11 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
         sees_all_gateways: measurement.sees_all_gateways,
     };
 
+    if let Some(requests) = report.requests {
+        let progress = &worker.load.progress;
+        progress.on_scrape(requests.waiting, scrape.as_of, &worker.prefill_rate(), now);
+    }
+
     let mut capacity = worker.load.capacity.lock();
     let limits_before = capacity.current_limits(now);
     let load_before = capacity.reservations.total();

@@ -123,7 +123,12 @@ impl Health {
     /// Returns whether the engine has had requests without making progress, and has made none since. Unlike
     /// [`Self::is_stalled`], this holds from the first such report, and still holds once the requests have left.
     pub(crate) fn lacks_progress(&self) -> bool {
-        !self.history.lock().stalled_for.is_zero()
+        !self.stalled_for().is_zero()
+    }
+
+    /// Returns for how long the engine has had requests since its last progress.
+    pub(crate) fn stalled_for(&self) -> Duration {
+        self.history.lock().stalled_for
     }
 
     /// Returns when this gateway last received an answer from the worker. Other gateways' results, failed probes and
