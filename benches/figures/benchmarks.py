@@ -113,7 +113,8 @@ def readme_hit_rate(simulator):
     hashing = run_gateways(simulator, "hash", *STRICT_HASHING)[HIT_RATE]
 
     text = (
-        f"In a simulation of agents that send no session IDs, follow-up turns have a cache hit rate of "
+        f"In a simulation of agents that send no session IDs, with admission control off, follow-up turns have a "
+        f"cache hit rate of "
         f"{percent(single)} with one gateway, and **{percent(mesh[HIT_RATE])} with a mesh of {GATEWAYS[-1]}**.\n"
         f"Independent gateways fall to {percent(no_mesh[HIT_RATE])}, and their mean time to first token is "
         f"{slowdown:.0f} times as long.\nPrefix hashing reaches {percent(hashing)} "
@@ -271,6 +272,7 @@ def autoscaling(simulator):
     for target in KV_USAGE_TARGETS:
         settings = ["autoscaler.metric=kv-cache-usage", f"autoscaler.threshold={target}"]
         policies[f"KV cache usage, target {percent(target)}"] = run(*settings)
+    policies["The engines' queue length"] = run("autoscaler.metric=engine-waiting")
 
     rows = []
     for name, policy in policies.items():
@@ -325,7 +327,7 @@ def losses(simulator):
 
     impatient = "admission/impatient-clients.toml"
     cases = {
-        "All batch slots full": compare(CHAT_SCENARIO, "workload.sessions=90/s"),
+        "All batch slots full, admission control off": compare(CHAT_SCENARIO, "workload.sessions=90/s"),
         "Rollouts, against admission control off": compare("admission/rollout-groups.toml", baseline="no-admission"),
         "External KV store": compare("admission/external-kv-store.toml"),
         "Impatient clients, default `queue_timeout`": compare(impatient, "limits.queue_timeout=10m"),

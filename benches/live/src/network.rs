@@ -300,6 +300,7 @@ async fn start_fleet(args: &NetworkArgs) -> Result<Fleet> {
     };
     let setup = Setup {
         has_switch: true,
+        has_admission_control: true,
         ..Setup::new(&options, Method::Covey)
     };
 

@@ -1,7 +1,8 @@
 //! `covey-live benchmark`: compares routing *methods*, that is Covey and other routers, under the same load.
 //!
 //! Open-loop workloads start conversations at a fixed average rate, and are compared by cache hit rate. Closed-loop
-//! workloads keep a fixed number of conversations active, and are compared by throughput.
+//! workloads keep a fixed number of conversations active, and are compared by throughput. Covey runs with admission
+//! control.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -221,6 +222,7 @@ async fn measure_all(args: &BenchmarkArgs, load: &Load) -> Result<Vec<Run>> {
         let setup = Setup {
             measures_cpu_time: true,
             has_scaling,
+            has_admission_control: true,
             ..Setup::new(&args.options, method)
         };
         runs.push(measure(&setup, load).await?);

@@ -330,7 +330,7 @@ def check_secret_files():
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=tls-covey.default -keyout {key} -out {certificate}
         kubectl create secret tls certificate --key {key} --cert {certificate}
         kubectl create secret generic worker --from-literal key={secrets.token_hex(16)}
-        helm install tls {CHART} --wait --set replicas=1,workers.service=vllm,admissionControl=true \\
+        helm install tls {CHART} --wait --set replicas=1,workers.service=vllm \\
             --set tlsSecret=certificate,workers.apiKeySecret=worker,service.port=443""")
     until(
         "it serves TLS",

@@ -8,14 +8,13 @@ from cluster import apply, attempt, expect, run, write
 
 CHART = "gateway-plugin/deploy/helm/covey"
 PEER = {"podSelector": {"matchLabels": {"app": "envoy"}}}
-SERVICE = {"workers": {"service": "vllm"}, "admissionControl": True}
+SERVICE = {"workers": {"service": "vllm"}}
 
 VARIANTS = {
     "default": SERVICE,
     "picker": {
         "mode": "picker",
         "workers": {"pool": "llama", "port": 8000},
-        "admissionControl": True,
         "extraArgs": ["--endpoints-max=1"],
         "networkPolicy": {"clients": [PEER]},
     },
@@ -33,7 +32,6 @@ VARIANTS = {
         "networkPolicy": {"mesh": [{"ipBlock": {"cidr": "10.2.0.0/16"}}]},
     },
     "least": {
-        "admissionControl": False,
         "config": {"workers": [{"url": "http://10.0.0.1:8000"}]},
         "replicas": 1,
         "spreadOver": [],
@@ -86,15 +84,14 @@ VARIANTS = {
 # Invalid values, each with a text that its error message must contain.
 MISTAKES = {
     "replicas=3": "--set workers.service=NAME",
-    "workers.service=vllm": "covey_fleet_model_waiting_requests",
     "workers.service=vllm,admissionControl=off": "/admissionControl",
-    "workers.service=vllm,admissionControl=true,config.admission_control.*=false": "use the value admissionControl",
+    "workers.service=vllm,config.admission_control.*=false": "use the value admissionControl",
     "workers.service=vllm,config.zone=eu": "use the value zone",
     "workers.servce=vllm": "servce",
     "workers.service=vllm.default": "/workers/service",
     "workers.service=vllm,workers.pool=llama": "remove one of them",
     "workers.service=vllm,config.limits.drain_timeout=2h": "shutdown.timeoutSeconds",
-    "workers.service=vllm,admissionControl=true,secret.existing=mesh,secret.rotation=accept": "your own Secret",
+    "workers.service=vllm,secret.existing=mesh,secret.rotation=accept": "your own Secret",
     "workers.pool=llama,mode=picker,apiKeys[0].name=a,apiKeys[0].secret=a": "pickers check no keys",
 }
 

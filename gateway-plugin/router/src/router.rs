@@ -461,6 +461,15 @@ impl Router {
         )
     }
 
+    /// Returns the most requests that all gateways together may send a worker, or `None` if no limit is enforced. A
+    /// learned limit is enforced only with admission control or several tenants.
+    #[must_use]
+    pub fn concurrency_limit(&self, worker: &Worker) -> Option<u32> {
+        let fleet = self.fleet_snapshot();
+        let scheduler = self.schedulers.get(fleet.pool_of(worker)?);
+        scheduler.handle(|scheduler, context| scheduler.concurrency_limit(context, worker))
+    }
+
     /// Returns the tokens of a pool's live conversations as a share of its caches. `None`: their sizes are unknown, or
     /// too few conversations return soon.
     #[must_use]

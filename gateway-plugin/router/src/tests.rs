@@ -75,6 +75,11 @@ fn config(names: &[&str]) -> Config {
     }
 }
 
+fn with_admission_control(mut config: Config) -> Config {
+    config.admission_control.insert(model("*"), true);
+    config
+}
+
 fn worker(router: &Router, name: &str) -> Arc<Worker> {
     router.worker(&id(name)).expect("a known worker")
 }

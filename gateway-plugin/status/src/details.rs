@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::incident::Text;
 use crate::incident_kind::IncidentKind;
-use crate::models::ENABLE_PREFIX_CACHING;
+use crate::models::{ENABLE_PREFIX_CACHING, is_admission_control_off};
 use crate::worker::WorkerView;
 
 /// Everything that a gateway knows about a worker, including how well it predicts the worker's cache hits.
@@ -154,7 +154,9 @@ impl WorkerDetails {
             Some(_) => engine_advice(description.engine, &diagnosis),
             None => Vec::new(),
         };
-        if let Some(report) = worker.last_report() {
+        let has_admission_control =
+            base_model.is_some_and(|model| !is_admission_control_off(&router.config(), model));
+        if has_admission_control && let Some(report) = worker.last_report() {
             advice.extend(admission_advice(description.engine, &report));
         }
 

@@ -54,6 +54,9 @@ pub struct ModelView {
     /// Whether the `admission_control` setting is off for the model. `false` if only other gateways know the pool.
     #[serde(skip)]
     pub is_admission_control_off: bool,
+    /// Whether a worker has data-parallel ranks that Covey does not address.
+    #[serde(skip)]
+    pub has_unaddressed_ranks: bool,
 }
 
 /// The demand for one model at the gateways of one zone.
@@ -149,6 +152,9 @@ impl ModelView {
                 cache_advice,
                 surplus_hits_hint: None,
                 is_admission_control_off: is_admission_control_off(&router.config(), pool.name()),
+                has_unaddressed_ranks: fleet
+                    .resolve(pool.workers())
+                    .any(|worker| worker.unaddressed_ranks_warning().is_some()),
                 usage,
                 routing_mode: base_model
                     .map_or_else(String::new, |model| model.routing_mode().to_string()),
@@ -161,8 +167,10 @@ impl ModelView {
 
     /// Returns the remedy for caches that are too small for the active conversations.
     pub(crate) const fn thrashing_remedy(&self) -> &'static str {
-        if self.is_admission_control_off {
-            "Turn on admission control with the setting `admission_control`, so that new conversations wait until they fit. To avoid waiting, add workers or give the engines larger caches, for example in host memory."
+        if self.has_unaddressed_ranks {
+            "Set `data_parallel` on the workers, as `covey doctor` shows. Until then, each conversation fills the caches of several ranks."
+        } else if self.is_admission_control_off {
+            "Turn on admission control with the setting `admission_control`, so that new conversations wait until they fit. To avoid waiting, add workers or give the engines larger caches, for example in host memory. Neither helps if follow-ups also miss at low load: then look for changing text, such as the time, in the chat template."
         } else {
             "Add workers, or give the engines larger caches, for example in host memory."
         }
@@ -205,7 +213,7 @@ impl ModelView {
 }
 
 /// Returns whether the settings leave admission control off for a base model.
-fn is_admission_control_off(config: &Config, model: &ModelName) -> bool {
+pub(crate) fn is_admission_control_off(config: &Config, model: &ModelName) -> bool {
     let setting_for = |name: &str| {
         let mut settings = config.admission_control.iter();
         settings.find(|(key, _)| key.as_str() == name)
@@ -240,6 +248,17 @@ pub struct TenantView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unaddressed_ranks_come_before_any_other_remedy() {
+        let pool = ModelView {
+            is_admission_control_off: true,
+            has_unaddressed_ranks: true,
+            ..ModelView::default()
+        };
+        let remedy = pool.thrashing_remedy();
+        assert!(remedy.contains("`data_parallel`") && !remedy.contains("admission"));
+    }
 
     #[test]
     fn admission_control_is_recommended_only_where_it_is_off() {

@@ -111,7 +111,7 @@ impl WorkerView {
             requests: router.link().in_flight(worker).into(),
             queued_tokens: load.queued_tokens,
             external_requests: router.external_load(worker).requests,
-            concurrency_limit: Some(worker.concurrency_limit()).filter(|limit| *limit < u32::MAX),
+            concurrency_limit: router.concurrency_limit(worker),
             kv_usage_percent: worker.kv_usage_ratio().map(percent),
             kv_budget_percent: worker.kv_budget_ratio().map(percent),
             is_in_maintenance: router.is_in_maintenance(worker),

@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Method {
-    /// Covey with its default settings
+    /// Covey with the mesh
     #[default]
     Covey,
     /// Covey, also using the engines' KV events
     CoveyEvents,
-    /// Covey without admission control: new conversations do not wait for KV cache headroom
+    /// Covey without admission control, even if the scenario turns it on
     NoAdmission,
     /// Covey without the mesh: each gateway knows only its own requests
     NoMesh,

@@ -36,6 +36,9 @@ pub struct Serving {
     /// How the gateways route.
     #[serde(default)]
     pub method: Method,
+    /// Whether admission control is on. Only the methods `covey` and `covey-events` use it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub admission_control: bool,
     /// Maximum number of queued requests per gateway, or `None` for the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_waiting_max: Option<usize>,

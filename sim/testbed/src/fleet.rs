@@ -206,6 +206,9 @@ impl Fleet {
         if setup.method == Method::RoundRobin {
             lines.push("policy = 'round-robin'".to_owned());
         }
+        if setup.has_admission_control {
+            lines.push("admission_control.'*' = true".to_owned());
+        }
         if setup.has_scaling {
             // Allow the spare engine to be added through the admin API.
             lines.push("engines.allowed_networks = ['127.0.0.0/8']".to_owned());

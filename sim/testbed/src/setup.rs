@@ -40,6 +40,8 @@ pub struct Setup<'a> {
     pub has_fixed_responses: bool,
     /// New file to which `covey trace` records the requests.
     pub trace_file: Option<&'a Path>,
+    /// Whether Covey gateways use admission control.
+    pub has_admission_control: bool,
     /// Additional settings for Covey gateways.
     pub settings: &'a [&'a str],
     /// How many sessions each vllm-router instance may admit per worker, or `None` for its default.
@@ -61,6 +63,7 @@ impl<'a> Setup<'a> {
             is_pinned: false,
             has_fixed_responses: false,
             trace_file: None,
+            has_admission_control: false,
             settings: &[],
             vllm_sessions_max: None,
         }

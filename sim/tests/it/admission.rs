@@ -6,6 +6,7 @@ use crate::routing::results;
 
 /// A fleet whose caches hold about 24 conversations. It ends with a workload that each test completes.
 const FLEET: &str = r#"
+admission_control = true
 gateways = 2
 workers = 2
 warmup = "120s"

@@ -4,6 +4,7 @@ use crate::routing::results;
 
 /// The caches hold about 24 of these conversations.
 const AGENTS: &str = r#"
+admission_control = true
 workers = 2
 warmup = "120s"
 duration = "240s"
@@ -87,8 +88,12 @@ fn single_requests_and_long_pauses_are_not_held() {
         AGENTS.replace("4..14", "1..1"),
         AGENTS.replace("300ms", "20s"),
     ] {
-        let [with, without] = results(&["gateways = 1", BOTH, &agents]);
-        assert_eq!(with.whole, without.whole);
+        // No request waits for headroom, so it makes no difference if the caches can never be worth protecting.
+        let [with, without] = ["", "tuning.gain_min = 1e6"].map(|tuning| {
+            let [run] = results(&["gateways = 1\ncompare = ['covey']", tuning, &agents]);
+            run.whole
+        });
+        assert_eq!(with, without);
     }
 }
 
@@ -109,6 +114,7 @@ fn waiting_requests_survive_faults_of_gateways() {
 
 /// One worker serves four requests per second.
 const FOUR_SLOTS: &str = r#"
+admission_control = true
 workers = 1
 compare = ["covey"]
 warmup = "0s"

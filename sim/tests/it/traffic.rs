@@ -112,6 +112,7 @@ fn clients_give_up_and_retry() {
 #[test]
 fn an_urgent_workload_overtakes_a_batch() {
     let [run] = results(&["gateways = 1\nworkers = 1\nwarmup = '30s'\ncompare = ['covey']\nengine.slots = 4
+        admission_control = true
         workload = [{ kind = 'uniform', clients = 60, priority = 5 }, { kind = 'uniform', sessions = '0.5/s' }]"]);
     let [batch, urgent] = [0, 1].map(|nth| run.workloads[nth].whole.ttft_median_s.unwrap());
     assert!(3.0 * urgent < batch, "{urgent} {batch}");

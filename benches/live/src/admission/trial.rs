@@ -83,11 +83,11 @@ impl Trial {
             routers: options.routers.clone(),
         };
         let setup = match case.method {
-            Router::Covey => Setup::new(&options, Method::Covey),
-            Router::NoAdmission => Setup {
-                settings: &["admission_control.'*' = false"],
+            Router::Covey => Setup {
+                has_admission_control: true,
                 ..Setup::new(&options, Method::Covey)
             },
+            Router::NoAdmission => Setup::new(&options, Method::Covey),
             Router::VllmAdmission => Setup {
                 vllm_sessions_max: (case.gateways > 1).then_some(sessions_per_instance),
                 ..Setup::new(&options, Method::VllmAdmission)

@@ -159,6 +159,7 @@ pub(super) async fn run(args: &SoakArgs) -> Result<ExitCode> {
 async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
     let setup = Setup {
         replay_steps: Some(REPLAY_STEPS),
+        has_admission_control: true,
         settings: &["engines.allowed_networks = ['127.0.0.0/8']"],
         ..Setup::new(&args.options, Method::Covey)
     };

@@ -1,4 +1,4 @@
-# Default values for the Covey chart. You must set `admissionControl`, and `workers.service` or `workers.pool`.
+# Default values for the Covey chart. You must set `workers.service` or `workers.pool`.
 # The guide is gateway-plugin/docs/kubernetes.md.
 
 # `gateway` proxies client requests. `picker` runs an endpoint picker, which tells Envoy which worker to use.
@@ -19,10 +19,9 @@ workers:
   # If the workers require an API key, the name of a Secret that stores it under `key`.
   apiKeySecret: ""
 
-# Required. If true, new conversations wait in Covey while the KV caches are full. If false, requests wait only when the
-# workers reach their concurrency limits. Either way, an autoscaler must read covey_fleet_model_waiting_requests instead
-# of vllm:num_requests_waiting. See docs/autoscaling.md.
-admissionControl: null
+# If true, new conversations wait in Covey while the KV caches are full. An autoscaler must then read
+# covey_fleet_model_waiting_requests instead of vllm:num_requests_waiting. See docs/overload.md and docs/autoscaling.md.
+admissionControl: false
 
 # The zone of this release's pods, and of the workers in `workers`. List other zones' workers in `config.workers`.
 # See docs/zones.md.
@@ -44,7 +43,7 @@ imagePullSecrets: []
 config: {}
 #   slo: {ttft: 2s, tpot: 50ms}                        # the SLO that the dashboard and alerts use
 #   limits: {queue_timeout: 50s}                       # maximum time in the queue (default: 10m)
-#   admission_control: {my-model: false}               # per-model overrides of admissionControl
+#   admission_control: {my-model: true}                # per-model overrides of admissionControl
 
 # Additional command-line flags, such as --endpoints-max=1 for a picker behind agentgateway.
 extraArgs: []

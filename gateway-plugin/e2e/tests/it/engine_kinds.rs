@@ -136,7 +136,7 @@ async fn an_unknown_server_gets_cache_routing_and_doctor_lists_what_is_unknown()
         ollama("m", "acme", false).await,
         ollama("m", "acme", false).await,
     ];
-    let gateway = gateway_at(&urls(&workers), &[NO_MODELS]).await;
+    let gateway = gateway_at(&urls(&workers), &[NO_MODELS, ADMISSION_CONTROL]).await;
     for conversation in 0..8 {
         let first = worker_of(&gateway, &chat("m", conversation, 200)).await;
         assert_eq!(

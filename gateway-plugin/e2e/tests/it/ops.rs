@@ -68,6 +68,7 @@ async fn metrics_with(wanted: &[&str]) -> String {
     // Nothing listens at the address of its events. Therefore, its feed is stale.
     let base = [
         "w0.events = 'tcp://127.0.0.1:1'",
+        "w0.slots = 64",
         "engines.capacity_tokens = 640",
         "tokens.block_tokens = 16",
         "state_dir = 'state'",

@@ -52,12 +52,23 @@ impl DoctorReport {
         let config = gateway.config();
         let fleet = router.fleet_snapshot();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
-        let warnings = config.warnings().into_iter();
         let rank_warnings = fleet.workers().filter_map(|worker| {
             let warning = worker.unaddressed_ranks_warning()?;
             Some(format!("worker {}: {warning}", worker.id()))
         });
         let found = gateway.services.found.lock().clone();
+
+        // Some engines state their slots themselves, which the settings do not show.
+        let mut warnings = config.warnings();
+        let has_stated_slots = fleet
+            .workers()
+            .any(|worker| worker.description().slots.is_some());
+        if has_stated_slots
+            && let Some(warning) = config.hidden_queue_warning()
+            && !warnings.contains(&warning)
+        {
+            warnings.push(warning);
+        }
 
         Self {
             incidents: assessment.incidents,
@@ -68,6 +79,7 @@ impl DoctorReport {
                 .filter_map(|model| model.surplus_hits_hint)
                 .collect(),
             warnings: warnings
+                .into_iter()
                 .chain(config.workers.zone_clashes(&found))
                 .chain(gateway.lifecycle.refused_workers())
                 .chain(cache_size_warning(router))

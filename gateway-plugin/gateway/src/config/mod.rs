@@ -58,10 +58,9 @@ const DECISIONS_MAX: usize = 100_000;
 /// The highest value of `named_tenants_max`.
 const NAMED_TENANTS_MAX: usize = 4_096;
 
-const HIDDEN_QUEUE_WARNING: &str = "admission control is on by default, and queues requests in the gateways. \
-    An autoscaler that reads only the engines' queues (vllm:num_requests_waiting) may remove workers during an overload. \
-    Scale on covey_fleet_model_waiting_requests, which counts both queues, even if you turn admission control off \
-    (see docs/autoscaling.md). To silence this warning, set `admission_control.'*'` to true or false";
+const HIDDEN_QUEUE_WARNING: &str = "with admission control, several tenants or stated slots, requests can wait in the gateways. \
+    An autoscaler that reads only the engines' queues (vllm:num_requests_waiting) may then remove workers during an overload. \
+    Scale on covey_fleet_model_waiting_requests, which counts both queues (see docs/autoscaling.md)";
 
 /// Loads the configuration. Called again on every reload.
 pub type ConfigSource = Box<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
@@ -293,12 +292,20 @@ impl Config {
         let entries: Vec<_> = self.workers.entries().collect();
         warnings.extend(zones::warning(self.covey.mesh.zone.as_ref(), &entries));
 
-        // Discovered workers are often autoscaled. Any explicit setting shows that the operator has made a choice.
-        let discovers_workers = self.workers.services().next().is_some();
-        if discovers_workers && self.covey.admission_control.is_empty() {
-            warnings.push(HIDDEN_QUEUE_WARNING.to_owned());
+        let has_admission_control = self.covey.admission_control.values().any(|is_on| *is_on);
+        let has_several_tenants = self.keys.len() > 1 || self.tenant_header.is_some();
+        let has_stated_slots = entries.iter().any(|entry| entry.slots.is_some());
+        if has_admission_control || has_several_tenants || has_stated_slots {
+            warnings.extend(self.hidden_queue_warning());
         }
         warnings
+    }
+
+    /// Returns the warning for a gateway at which requests can wait, if it discovers its workers. Such workers are
+    /// often autoscaled.
+    pub(crate) fn hidden_queue_warning(&self) -> Option<String> {
+        let discovers_workers = self.workers.services().next().is_some();
+        discovers_workers.then(|| HIDDEN_QUEUE_WARNING.to_owned())
     }
 
     /// Returns what `--check` prints for a valid file: where requests will be sent, and where model names come from.

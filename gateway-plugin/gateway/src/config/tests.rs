@@ -487,25 +487,37 @@ fn costs_of_tiers_and_chunk_sizes_have_ranges() {
 }
 
 #[test]
-fn discovered_workers_without_an_admission_control_setting_warn_about_autoscalers() {
-    assert!(parse("").expect("valid").warnings().is_empty());
+fn discovered_workers_warn_about_autoscalers_if_requests_can_wait() {
+    let admission_control = "admission_control.m = true";
+    assert!(
+        parse(admission_control)
+            .expect("valid")
+            .warnings()
+            .is_empty()
+    );
 
     for discovery in ["dns", "endpoints", "pool"] {
         if discovery != "dns" && !cfg!(feature = "kubernetes") {
             continue;
         }
 
-        let workers =
-            format!("workers = [{{ url = 'http://vllm:8000', discover = '{discovery}' }}]");
-        let warnings = parse_only(&workers).expect("valid").warnings();
-        contains(
-            &warnings.concat(),
-            &["admission_control", "covey_fleet_model_waiting_requests"],
-        );
+        let warnings = |settings: &str, worker_settings: &str| {
+            let worker = format!("url = 'http://vllm:8000'\ndiscover = '{discovery}'");
+            let text = format!("{settings}\n[[workers]]\n{worker}\n{worker_settings}");
+            parse_only(&text).expect("valid").warnings().concat()
+        };
+        assert_eq!(warnings("", ""), "");
+        assert_eq!(warnings("admission_control.'*' = false", ""), "");
 
-        for is_on in [true, false] {
-            let explicit = format!("{workers}\nadmission_control.'*' = {is_on}");
-            assert!(parse_only(&explicit).expect("valid").warnings().is_empty());
+        for (settings, worker_settings) in [
+            (admission_control, ""),
+            ("tenant_header = 'x-tenant'", ""),
+            ("", "slots = 32"),
+        ] {
+            contains(
+                &warnings(settings, worker_settings),
+                &["covey_fleet_model_waiting_requests"],
+            );
         }
     }
 }

@@ -38,28 +38,30 @@ MEASUREMENT_S = 100
 RATIO_MIN = 0.9
 CONTROL_RATIO_MAX = 0.7
 
+ADMISSION_CONTROL = 'admission_control."*" = true'
+
 
 async def behind_litellm(lab, workers):
-    sidecars = await start_covey(lab, workers, ROUTERS)
+    sidecars = await start_covey(lab, workers, ROUTERS, settings=ADMISSION_CONTROL)
     return await asyncio.gather(*(lab.spawn(start_litellm(lab, sidecar)) for sidecar in sidecars))
 
 
 async def behind_envoy(lab, workers):
-    pickers = await start_covey(lab, workers, ROUTERS, "picker")
+    pickers = await start_covey(lab, workers, ROUTERS, "picker", ADMISSION_CONTROL)
     return [await start_envoy(lab, pickers, workers)]
 
 
 BASELINE = "Covey gateways"
 CANDIDATES = {
-    "embedded in SMG": partial(start_embedded, count=ROUTERS),
+    "embedded in SMG": partial(start_embedded, count=ROUTERS, settings=ADMISSION_CONTROL),
     "behind LiteLLM": behind_litellm,
     "behind Envoy": behind_envoy,
 }
 CONTROLS = {
-    "Covey gateways, admission off": partial(start_covey, count=ROUTERS, settings='admission_control."*" = false'),
+    "Covey gateways, admission off": partial(start_covey, count=ROUTERS),
     "stock SMG": partial(start_stock, count=ROUTERS),
 }
-ARMS = {BASELINE: partial(start_covey, count=ROUTERS), **CANDIDATES, **CONTROLS}
+ARMS = {BASELINE: partial(start_covey, count=ROUTERS, settings=ADMISSION_CONTROL), **CANDIDATES, **CONTROLS}
 
 
 async def agent(lab, routers, number, tasks, replies):

@@ -111,12 +111,12 @@ def smg_instances(lab, workers, count):
     return [Smg(lab, f"smg-{number}", workers) for number in range(count)]
 
 
-async def start_embedded(lab, workers, count, options=(), network=None):
+async def start_embedded(lab, workers, count, options=(), network=None, settings=""):
     """Starts SMG in mesh mode. Mesh traffic passes through `network`, if there is one."""
     instances = smg_instances(lab, workers, count)
     if network:
         await network.connect(instances)
-    configure_mesh(lab, instances)
+    configure_mesh(lab, instances, settings)
 
     for instance in instances:
         instance.start(lab.programs.smg, options)

@@ -45,7 +45,7 @@ pub fn install(mut config: ServerConfig) -> ServerConfig {
     };
 
     // By default, SMG avoids a worker whose KV cache is 80 % full, which would move conversations away from their
-    // caches. Admission control replaces that rule, unless the operator has asked SMG to shed load with it.
+    // caches. Covey's score replaces that rule, unless the operator has asked SMG to shed load with it.
     let router = &mut config.router_config;
     router.worker_overload_protection &= router.worker_overload_shed;
 

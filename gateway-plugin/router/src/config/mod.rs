@@ -70,7 +70,7 @@ pub struct Config {
     /// The routing mode per model or for [`ANY_MODEL`](crate::ANY_MODEL). Defaults to on.
     pub routing_mode: BTreeMap<ModelName, RoutingMode>,
     /// Whether admission control is enabled, per model or for [`ANY_MODEL`](crate::ANY_MODEL). It queues new conversations while active
-    /// ones fill the KV caches. Defaults to enabled.
+    /// ones fill the KV caches, and enforces the concurrency limits that Covey has learned. Defaults to disabled.
     pub admission_control: BTreeMap<ModelName, bool>,
     /// The default SLO for base models. A zone that is about to miss it spills over. Only the `covey` binary reports on
     /// SLOs.

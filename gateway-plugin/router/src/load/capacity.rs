@@ -18,11 +18,12 @@ use crate::engine::{Report, Requests};
 const REQUESTS_PER_EXTERNAL: u32 = 3;
 
 /// Selects the limits that apply to a request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlotClass {
-    /// Only a stated limit. Prefill and encode workers queue for compute, so their batch size reveals no slots.
+    /// Only a limit that follows from stated slots. This is the default for a single tenant (I20). It also applies at
+    /// prefill and encode workers, which queue for compute, so that their batch size reveals no slots.
     StatedOnly,
-    /// Only the concurrency limit.
+    /// Only the concurrency limit, whether it is stated or learned.
     SingleTenant,
     /// Also the limits that protect tenants from each other.
     MultiTenant {

@@ -9,6 +9,9 @@
 //! - Until then, the limit grows exponentially, as in TCP's [slow start](https://www.rfc-editor.org/rfc/rfc5681#section-3.1).
 //! - An engine without stated slots or request metrics has no limit.
 //!
+//! A limit that does not follow from stated slots is a guess. It holds requests back only with admission control or
+//! several tenants (I20), and otherwise just guides the choice of worker and zone.
+//!
 //! An engine can run out of compute long before it runs out of slots. With several tenants, a [`DelayLimit`] therefore
 //! keeps its queue short whatever the cause.
 //!

@@ -427,7 +427,10 @@ impl Admission<'_> {
             verdict = Ok(());
         }
 
-        if let Err(hold) = verdict {
+        // A worker without a limit is avoided while it backs off, but that is no reason to wait (I20).
+        if let Err(hold) = verdict
+            && !rules.is_unlimited(&ranking.chosen)
+        {
             // Waiting for a dead worker would only delay the error.
             if is_in_panic {
                 return Err(NotStarted::Rejected(selection.workers.rejection()));
@@ -582,6 +585,10 @@ impl Admission<'_> {
     fn affinity_wait(&self, rules: &Rules<'_>, full: &Scored, free: &Scored) -> Duration {
         // The queue does not wait for workers that are down, so passing up the free one would fail the request (I11).
         if rules.selection.workers.is_in_panic() {
+            return Duration::ZERO;
+        }
+        // A predicted cache hit is only a guess (I20).
+        if rules.is_unlimited(full) || rules.is_unlimited(free) {
             return Duration::ZERO;
         }
 

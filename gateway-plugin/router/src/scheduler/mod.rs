@@ -21,7 +21,8 @@
 //! | When does a request leave its zone? | [`spillover`] |
 //!
 //! Upholds I18: every attempt holds a reservation, and a request that cannot start keeps its place.
-//! Upholds I20: while a request has a live worker, only the configured timeout or queue size can reject it.
+//! Upholds I20: while a request has a live worker, only the configured timeout or queue size can reject it. Without
+//! admission control, a single tenant's requests wait only for stated slots, or for a healthy worker.
 
 mod admission;
 mod cheap_budget;
@@ -278,7 +279,7 @@ impl Scheduler {
 
     /// Hands out a worker's free slots without waiting for the next tick.
     fn on_free_slot(&mut self, context: &Context<'_>, worker: &Worker) {
-        let mut opening = self.opening(context, worker);
+        let mut opening = opening(context, worker, self.slot_class(context));
 
         // Headroom is normally left to the next tick. By then, another pool may have taken a shared worker's slot.
         let includes_headroom =
@@ -440,6 +441,16 @@ impl Scheduler {
             self.queue
                 .expected_wait(request.tenant, request.priority, in_flight, context.now)?;
         Some(wait.min(context.queue_timeout()))
+    }
+
+    /// Returns the concurrency limit that is enforced at a worker, or `None` if there is none.
+    pub(crate) fn concurrency_limit(&self, context: &Context<'_>, worker: &Worker) -> Option<u32> {
+        let class = context.slot_query(worker, self.slot_class(context)).class;
+        let capacity = worker.load.capacity.lock();
+        let limit = capacity.concurrency_limit();
+
+        let is_enforced = class != SlotClass::StatedOnly || capacity.limit.is_stated();
+        (is_enforced && limit < u32::MAX).then_some(limit)
     }
 
     /// Returns how many requests have been waiting for capacity since before `time`.
@@ -777,6 +788,7 @@ impl Scheduler {
             Role::Both
         };
 
+        let class = self.slot_class(context);
         let mut openings = Vec::with_capacity(responsive.len());
         let mut can_generate = false;
         for worker in context.fleet.resolve(responsive) {
@@ -787,7 +799,7 @@ impl Scheduler {
                 generates
             };
 
-            let mut opening = self.opening(context, worker);
+            let mut opening = opening(context, worker, class);
             if provides_headroom {
                 opening.headroom = self.stable_headroom(context, worker, budget);
             }
@@ -836,22 +848,17 @@ impl Scheduler {
         self.apply_offers(context, results);
     }
 
-    /// Returns a worker's free slots for queued requests, without any headroom.
-    fn opening(&self, context: &Context<'_>, worker: &Worker) -> Opening {
-        let class = if self.is_multi_tenant {
+    /// Returns which concurrency limits apply to the pool's queued requests.
+    fn slot_class(&self, context: &Context<'_>) -> SlotClass {
+        if self.is_multi_tenant {
             SlotClass::MultiTenant {
                 skips_queue: false,
                 may_use_reserve: false,
             }
-        } else {
+        } else if context.fleet.models().has_learned_limits(context.pool) {
             SlotClass::SingleTenant
-        };
-
-        Opening {
-            headroom: i64::MIN,
-            id_hash: worker.id_hash(),
-            worker: worker.no(),
-            slots: context.free_slots(worker, class),
+        } else {
+            SlotClass::StatedOnly
         }
     }
 
@@ -958,6 +965,16 @@ impl Scheduler {
             let is_usable = filters.iter().any(|can_use| can_use(worker));
             (worker.id_hash(), is_usable)
         }))
+    }
+}
+
+/// Returns a worker's free slots for queued requests, without any headroom.
+fn opening(context: &Context<'_>, worker: &Worker, class: SlotClass) -> Opening {
+    Opening {
+        headroom: i64::MIN,
+        id_hash: worker.id_hash(),
+        worker: worker.no(),
+        slots: context.free_slots(worker, class),
     }
 }
 

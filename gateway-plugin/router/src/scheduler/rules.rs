@@ -82,6 +82,12 @@ impl Rules<'_> {
         let worker = self.selection.workers.worker(candidate.worker);
         let footprint = self.footprint(candidate);
 
+        // Without a limit, the request takes nothing away from those that wait.
+        if self.is_unlimited(candidate) {
+            let is_avoided = self.is_diverted_from(worker) || self.would_waste_retry(worker);
+            return if is_avoided { Err(Wait::Slot) } else { Ok(()) };
+        }
+
         let passage = self.pass_kv_budget(worker, footprint)?;
         let goes_first = footprint.is_warm || passage != Passage::Fits;
 
@@ -95,6 +101,16 @@ impl Rules<'_> {
             || (self.respects_queue_order(worker, goes_first, free_slots)
                 && self.respects_backoff(worker));
         if may_start { Ok(()) } else { Err(Wait::Slot) }
+    }
+
+    /// Returns whether the request must not be held back from a worker, because only a guess could justify that (I20).
+    pub(super) fn is_unlimited(&self, candidate: &Scored) -> bool {
+        if self.slot_class(self.footprint(candidate)) != SlotClass::StatedOnly {
+            return false;
+        }
+
+        let worker = self.selection.workers.worker(candidate.worker);
+        !worker.load.capacity.lock().limit.is_stated()
     }
 
     /// A request must not evict live conversations (I15), unless it is so small that this hardly matters.
@@ -220,14 +236,25 @@ impl Rules<'_> {
 
     /// A failing worker must not drain the queue, nor attract the new requests because it looks idle.
     fn respects_backoff(&self, worker: &Worker) -> bool {
-        let tenant = self.selection.request.tenant;
-        let now = self.context.now;
-        if self.position != Position::First {
-            return worker.takes_queued_requests(tenant.id, now);
+        if self.position == Position::First {
+            return !self.is_diverted_from(worker);
         }
 
-        !worker.breaker.diverts_arrivals(Scope::of(tenant), now)
-            || !self.context.environment.config.load().eject_outliers
+        let tenant = self.selection.request.tenant;
+        worker.takes_queued_requests(tenant.id, self.context.now)
+    }
+
+    /// Returns whether a worker's circuit breaker asks even new requests to go elsewhere.
+    fn is_diverted_from(&self, worker: &Worker) -> bool {
+        let scope = Scope::of(self.selection.request.tenant);
+        worker.breaker.diverts_arrivals(scope, self.context.now)
+            && self.context.environment.config.load().eject_outliers
+    }
+
+    /// Returns whether the request would spend one of its few retries as the trial of a worker that keeps failing.
+    fn would_waste_retry(&self, worker: &Worker) -> bool {
+        let scope = Scope::of(self.selection.request.tenant);
+        self.selection.attempt.number > 1 && worker.breaker.is_open(scope, self.context.now)
     }
 
     /// Returns the groups of queued requests that wait for a worker, at any gateway.
@@ -270,9 +297,14 @@ impl Rules<'_> {
 
     /// Returns which concurrency limits apply to the request.
     pub(super) fn slot_class(&self, footprint: Footprint) -> SlotClass {
+        let workers = self.selection.workers;
+        let is_multi_tenant = self.selection.request.tenant.has_competitors();
+        if !is_multi_tenant && !workers.model.has_learned_limits {
+            return SlotClass::StatedOnly;
+        }
+
         // The tenant limits follow the metrics, which are out of date for an unhealthy worker.
-        if !self.selection.request.tenant.has_competitors() || self.selection.workers.is_in_panic()
-        {
+        if !is_multi_tenant || workers.is_in_panic() {
             return SlotClass::SingleTenant;
         }
 

@@ -38,7 +38,7 @@ impl Agents {
                 peak_share: 0.0,
                 ..Tuning::DEFAULT
             },
-            ..config(&["a"])
+            ..with_admission_control(config(&["a"]))
         });
         let (boot_id, before) = (
             BootId::new("boot").expect("a boot ID"),

@@ -300,7 +300,7 @@ fn fill(router: &Arc<Router>) -> Vec<Lease> {
 fn a_full_pool_does_not_delay_another_one() {
     let (router, _) = on_a_clock(Config {
         waiting_max: 2,
-        ..serving(&[("a", "m"), ("b", "n")])
+        ..with_admission_control(serving(&[("a", "m"), ("b", "n")]))
     });
     let mut running = fill(&router);
     let dispatch = |model| router.dispatch(request(&router, model, 10));
@@ -474,7 +474,7 @@ fn large_bodies_of_all_apis_are_slow_to_read_without_a_tokenizer() {
 
 #[test]
 fn sessions_that_an_engine_does_not_report_do_not_hide_its_queue() {
-    let (router, _) = on_a_clock(serving(&[("a", "m")]));
+    let (router, _) = on_a_clock(with_admission_control(serving(&[("a", "m")])));
     let lease = |_| now(&mut router.dispatch(request(&router, "m", 10))).expect("a slot");
     let mut leases: Vec<_> = (0..28).map(lease).collect();
     leases[..20].iter_mut().for_each(Lease::upgraded);
@@ -506,7 +506,7 @@ fn a_request_keeps_its_place_in_a_full_queue() {
 fn a_long_expected_wait_rejects_no_request() {
     let (router, now_us) = on_a_clock(Config {
         queue_timeout: Duration::from_secs(20),
-        ..serving(&[("a", "m")])
+        ..with_admission_control(serving(&[("a", "m")]))
     });
     let mut running = fill(&router);
     let join = || {

@@ -4,7 +4,9 @@ use std::task::{Context, Poll, Waker};
 
 use covey_prompt::Subset;
 
+use super::pools::report;
 use super::*;
+use crate::engine::{Report, Requests};
 use crate::workers::Scope;
 
 /// The concurrency limit of a worker with one slot.
@@ -39,6 +41,62 @@ fn fill(router: &Arc<Router>, worker: &Worker) -> [Lease; LIMIT] {
             .redirected(worker.id())
             .expect("the worker should be eligible")
     })
+}
+
+/// Hazard: slow start holds back a burst that the engine has room for.
+#[test]
+fn a_learned_limit_holds_requests_only_with_admission_control_or_several_tenants() {
+    let started_of_60 = |config: Config, tenant: Tenant| {
+        let (router, _) = on_a_clock(config);
+        let idle = Report {
+            requests: Some(Requests::default()),
+            ..Report::default()
+        };
+        report(&router, "a", &idle);
+
+        let mut leases = Vec::new();
+        for _ in 0..60 {
+            let mut request = Request::hashed(key(b"x"));
+            request.tenant = tenant;
+            leases.extend(poll(&mut router.dispatch(request)));
+        }
+        (
+            leases.len(),
+            router.concurrency_limit(&worker(&router, "a")),
+        )
+    };
+
+    let default = || config(&["a"]);
+    assert_eq!(started_of_60(default(), Tenant::ANONYMOUS), (60, None));
+    assert_eq!(started_of_60(default(), Tenant::new(1)), (12, Some(12)));
+    assert_eq!(
+        started_of_60(with_admission_control(default()), Tenant::ANONYMOUS),
+        (12, Some(12))
+    );
+}
+
+#[test]
+fn by_default_a_request_does_not_wait_for_its_prefix_while_a_worker_has_no_limit() {
+    let mut config = with_one_slot_each(1);
+    let mut rig = Rig::new(config.clone());
+    rig.probe("w0", "boot");
+
+    // The first token shows that a cache miss would take 20 s.
+    let prompt = [7; 400_000];
+    let mut lease = rig.route(&key(&prompt));
+    let holder = Arc::clone(lease.worker());
+    rig.wait_ms(20_000);
+    lease.first_token();
+    drop(lease);
+    rig.wait_ms(1_000);
+
+    config.workers.push(spec("unlimited"));
+    rig.router.configure(config).expect("valid settings");
+    rig.probe("unlimited", "boot");
+    let _running = fill(&rig.router, &holder);
+
+    let lease = poll(&mut submit(&rig.router, &prompt)).expect("the request should not wait");
+    assert_eq!(lease.worker().id(), &id("unlimited"));
 }
 
 #[test]

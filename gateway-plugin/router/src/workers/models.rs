@@ -37,6 +37,8 @@ pub struct Model {
     pub(crate) scope: u32,
     context_tokens: Option<u64>,
     routing_mode: RoutingMode,
+    /// Whether the operator has enabled admission control, so that even a single tenant is held to learned limits.
+    pub(crate) has_learned_limits: bool,
     /// Whether admission control can make this model's requests wait for KV cache headroom.
     pub(crate) has_admission: bool,
     pub(crate) format: PromptFormat,
@@ -74,10 +76,11 @@ impl Model {
             .into_iter()
             .find_map(|name| config.routing_mode.get(name).copied())
             .unwrap_or_default();
-        let admission = names
+        let is_admission_enabled = names
             .into_iter()
-            .find_map(|name| config.admission_control.get(name).copied());
-        let has_admission = admission.unwrap_or(true)
+            .find_map(|name| config.admission_control.get(name).copied())
+            .unwrap_or(false);
+        let has_admission = is_admission_enabled
             && !config.queue_timeout.is_zero()
             && routing_mode == RoutingMode::On
             && config.policy == Policy::CacheAware;
@@ -105,6 +108,7 @@ impl Model {
                 .max()
                 .filter(|max| *max < u64::MAX),
             routing_mode,
+            has_learned_limits: is_admission_enabled,
             has_admission,
             format: PromptFormat {
                 token_keyspace: pool.token_keyspace().cloned(),
@@ -372,6 +376,13 @@ impl Models {
         self.sorted
             .iter()
             .any(|model| model.has_admission && model.pool.id == pool.id)
+    }
+
+    /// Returns whether any of a pool's models holds a single tenant to learned concurrency limits.
+    pub(crate) fn has_learned_limits(&self, pool: &Pool) -> bool {
+        self.sorted
+            .iter()
+            .any(|model| model.has_learned_limits && model.pool.id == pool.id)
     }
 
     /// Returns the pool of a base model.

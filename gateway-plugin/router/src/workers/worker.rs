@@ -351,9 +351,8 @@ impl Worker {
         self.load.capacity.lock().limit.slots()
     }
 
-    /// Returns the most requests that all gateways together may send the worker, or `u32::MAX` if there is no limit.
-    #[must_use]
-    pub fn concurrency_limit(&self) -> u32 {
+    /// Returns the stated or learned concurrency limit, whether or not it is enforced, or `u32::MAX` if there is none.
+    pub(crate) fn concurrency_limit(&self) -> u32 {
         self.load.capacity.lock().concurrency_limit()
     }
 

@@ -52,7 +52,7 @@ fn admission_control(config: &Config) -> String {
         .admission_control
         .iter()
         .map(|(model, is_on)| (model, if *is_on { "on" } else { "off" }));
-    format_per_model(values, "on")
+    format_per_model(values, "off")
 }
 
 fn routing_mode(config: &Config) -> String {

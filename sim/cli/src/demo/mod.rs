@@ -277,6 +277,9 @@ fn introduction(args: &DemoArgs) -> String {
          Covey has {gateways} real gateways. Each request goes to a random one, without a session ID.\n"
     );
 
+    if args.compares_overload() {
+        text += "Admission control is on, which is not the default.\n";
+    }
     if args.methods().contains(&Method::StickTable) {
         text += "A stick table is the best simple load balancer: it pins each session ID to one engine.\n";
     }
@@ -316,6 +319,7 @@ async fn start_fleets(args: &DemoArgs) -> Result<Vec<(Setup<'_>, Fleet)>> {
     let mut fleets = Vec::new();
     for method in installed(args.methods(), &args.options) {
         let mut setup = Setup::new(&args.options, method);
+        setup.has_admission_control = args.compares_overload();
         if method == Method::Covey {
             setup.fault = args.fault;
             setup.has_switch = args.has_drill();

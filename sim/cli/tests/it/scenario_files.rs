@@ -122,6 +122,7 @@ fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
 #[test]
 fn the_conclusion_about_an_overload_has_the_gain_and_its_price() {
     let text = "gateways = 1\nworkers = 2\nseeds = 1\nwarmup = '60s'\nduration = '120s'
+        admission_control = true
         engine.cache_tokens = 100_000
         slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }
         workload = { kind = 'coding-agents', clients = 48 }

@@ -1,5 +1,5 @@
 //! Randomized performance testing: generates a fleet and a workload from a seed, and checks whether a *baseline* beats
-//! Covey. The default baselines are Covey without admission control, and the simple load balancing methods.
+//! Covey with admission control. The default baselines are Covey without it, and the simple load balancing methods.
 //!
 //! Each seed is rendered as a scenario file, so any loss can be saved and reproduced. A single run is noisy, so a loss
 //! only counts if it persists in the mean of several reruns with other traffic.

@@ -132,7 +132,8 @@ impl ScenarioTemplate {
         }
         let measured_s = (MEASURED_LIFETIMES * lifetime_s).max(MEASURED_S_MIN);
 
-        let mut toml = compare_key(methods) + &self.common_toml(warmup_s, measured_s);
+        let mut toml = compare_key(methods) + "admission_control = true\n";
+        toml += &self.common_toml(warmup_s, measured_s);
         let _ = writeln!(toml, "session_ids = {}", self.has_session_ids);
         if self.is_open_loop {
             let _ = writeln!(

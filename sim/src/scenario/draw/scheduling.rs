@@ -55,7 +55,7 @@ impl Plan {
             running_max: random.between(2, 4) as usize,
             ..EnginePlan::default()
         };
-        let forced_admission_control = Tuning {
+        let eager_admission_control = Tuning {
             gain_min: -1e6,
             ..Tuning::DEFAULT
         };
@@ -67,10 +67,11 @@ impl Plan {
             block_tokens: None,
             runs_to_end: false,
             method: Method::Covey,
+            admission_control: plan.draw_admission_control(),
             gateway_waiting_max: random.chance(0.3).then(|| random.between(3, 16) as usize),
             queue_timeout_ms: None,
             assumed_cache_tokens: None,
-            tuning: random.chance(0.2).then_some(forced_admission_control),
+            tuning: random.chance(0.4).then_some(eager_admission_control),
             slo: None,
             worker_delay_ms: plan.draw_worker_delay_ms(),
             has_local_clocks: true,

@@ -43,7 +43,7 @@ impl Plan {
 
         // Such short requests gain nothing from waiting for KV cache headroom. Some plans make them wait anyway, so
         // that admission control is tested under faults.
-        let forces_admission_control = self.random_stream("admission").chance(0.3);
+        let forces_admission_control = self.random_stream("admission").chance(0.6);
         let tuning = forces_admission_control.then_some(Tuning {
             gain_min: -1e6,
             ..Tuning::DEFAULT
@@ -62,6 +62,7 @@ impl Plan {
             from_ms: random.below(1_000),
             engine,
             method: Method::Covey,
+            admission_control: self.draw_admission_control(),
             assumed_cache_tokens: None,
             slo: None,
             worker_delay_ms: 0,
@@ -73,6 +74,11 @@ impl Plan {
             gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
             queue_timeout_ms: None,
         });
+    }
+
+    /// Turns admission control on in half of the plans.
+    pub(super) fn draw_admission_control(&self) -> bool {
+        self.random_stream("admission control").chance(0.5)
     }
 
     /// Sometimes assigns workers to a second model, and sometimes splits the rest into prefill and decode workers.

@@ -339,6 +339,7 @@ impl Description {
             groups,
             runs_to_end,
             method: self.keys.compare[0],
+            admission_control: self.keys.admission_control.is_on(),
             gateway_waiting_max: None,
             queue_timeout_ms: self.keys.limits.queue_timeout.map(Time::ms),
             assumed_cache_tokens: self.keys.assumed_cache_tokens.map(Into::into),

@@ -56,6 +56,9 @@ pub(super) struct Keys {
     pub(super) assumed_cache_tokens: Option<NonZeroU64>,
     /// Overrides for the [router's tuning parameters](#tuning). Default: the production values.
     pub(super) tuning: Option<Tuning>,
+    /// Turns on [admission control](overload.md) for the methods `covey` and `covey-events`. The gateway's form,
+    /// `admission_control."*" = true`, works too. Default: `false`.
+    pub(super) admission_control: AdmissionControl,
     /// The gateways' [limits](#limits). Default: see below.
     pub(super) limits: LimitKeys,
     /// An [autoscaler](#autoscaler) for the workers.
@@ -102,6 +105,7 @@ impl Default for Keys {
             engine: Map::new(),
             assumed_cache_tokens: None,
             tuning: None,
+            admission_control: AdmissionControl::Plain(false),
             limits: LimitKeys::default(),
             autoscaler: None,
             network: NetworkKeys::default(),
@@ -474,6 +478,26 @@ impl Default for EngineKeys {
             external_store_tokens_per_s: None,
             reported_cache_tokens: None,
             omit_cached_tokens: true,
+        }
+    }
+}
+
+/// The value of `admission_control`, which applies to all models.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(untagged, deny_unknown_fields, expecting = "expected true or false")]
+pub(super) enum AdmissionControl {
+    Plain(bool),
+    /// The form in a gateway's settings.
+    AllModels {
+        #[serde(rename = "*")]
+        is_on: bool,
+    },
+}
+
+impl AdmissionControl {
+    pub(super) const fn is_on(self) -> bool {
+        match self {
+            Self::Plain(is_on) | Self::AllModels { is_on } => is_on,
         }
     }
 }

@@ -534,7 +534,10 @@ impl World {
                 .iter()
                 .any(|card| card.name.as_str() == client.requested_name());
             // Workers that are down are a last resort, and only within their concurrency limit (I18).
-            let is_full = router.link().mesh_load(worker).requests >= worker.concurrency_limit();
+            let requests = router.link().mesh_load(worker).requests;
+            let is_full = router
+                .concurrency_limit(worker)
+                .is_some_and(|limit| requests >= limit);
 
             is_described
                 && !(worker.health().is_down() && is_full)

@@ -127,11 +127,13 @@ impl Service {
         }
 
         // Only Covey's full routing methods use admission control.
-        if !matches!(serving.method, Method::Covey | Method::CoveyEvents) {
+        if serving.admission_control
+            && matches!(serving.method, Method::Covey | Method::CoveyEvents)
+        {
             let any_model = covey_router::ANY_MODEL;
             config.admission_control.insert(
                 covey_crdt::id::ModelName::new(any_model).expect("the model name should be valid"),
-                false,
+                true,
             );
         }
 

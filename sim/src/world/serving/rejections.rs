@@ -1,4 +1,4 @@
-//! Collects the ground truth about requests that routers reject, for checking invariant I20.
+//! Collects the ground truth about requests that routers reject or hold back, for checking invariant I20.
 
 use std::time::Duration;
 
@@ -28,6 +28,26 @@ impl World {
         if let Some(mut rejections) = self.service().rejections.take() {
             rejections.push(self.describe_rejection(request_id, rejection));
             self.service().rejections = Some(rejections);
+        }
+    }
+
+    /// Counts a request that has to wait, although a healthy worker without stated slots could take it. Only admission
+    /// control or several tenants can justify that. Does nothing unless recording is enabled.
+    pub(super) fn note_wait(&mut self, request_id: usize) {
+        let service = self.serving();
+        if service.rejections.is_none() {
+            return;
+        }
+
+        let request = &service.in_flight[&request_id];
+        let has_unlimited_worker = (0..self.plan.workers).any(|worker| {
+            let description = service.group(worker).engine.description.as_ref();
+            let states_slots = description.is_some_and(|description| description.states_slots);
+            !states_slots && self.is_healthy_for(request, worker)
+        });
+
+        if has_unlimited_worker {
+            self.increment_counter("request-waited-without-stated-slots");
         }
     }
 

@@ -350,6 +350,7 @@ impl World {
                 Some(exchange) => match exchange.select() {
                     Poll::Pending => {
                         self.increment_counter("request-waited");
+                        self.note_wait(request_id);
                         return self.audit_waiting(request_id, node);
                     }
                     Poll::Ready(Err(rejection)) => {

@@ -20,7 +20,8 @@ const DECODE_STEP_US: u64 = 100_000;
 /// The default number of retries in OpenAI's SDK.
 const SDK_RETRIES: u32 = 2;
 
-/// Draws a plan in which Covey runs with its default limits. Smaller fleets are more likely, because they are cheaper.
+/// Draws a plan in which Covey runs with its default limits, and sometimes with admission control.
+/// Smaller fleets are more likely, because they are cheaper.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut random = Random::new(seed, "differential");
     let workers = random.log_uniform_int(1, 8) as usize;
@@ -43,6 +44,7 @@ pub(super) fn plan(seed: u64) -> Plan {
         block_tokens: None,
         runs_to_end: false,
         method: Method::Covey,
+        admission_control: Random::new(seed, "admission control").chance(0.3),
         gateway_waiting_max: None,
         queue_timeout_ms: None,
         assumed_cache_tokens: None,

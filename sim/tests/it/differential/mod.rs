@@ -1,4 +1,5 @@
-//! A differential test for I20: Covey must not fail requests that a plain load balancer would serve.
+//! A differential test for I20: Covey must not fail requests that a plain load balancer would serve. With default
+//! settings and one tenant, it must not even hold them back, except for stated slots.
 //!
 //! Each seed runs the same requests and worker faults through Covey and through the *control*, which is least
 //! connections without queues, retries or circuit breakers. Final failures are compared only in total, because chance
@@ -16,13 +17,17 @@ use covey_simulator::workload::RequestForm;
 use covey_simulator::world::{Checks, RunOptions, World};
 
 /// The coverage counters that show that the seeds have exercised queues and every kind of fault.
-const REQUIRED_COUNTERS: [&str; 5] = [
+const REQUIRED_COUNTERS: [&str; 6] = [
     "request-waited",
+    WAITS_FOR_A_GUESS,
     "request-repeated",
     "workers-paused",
     "worker-killed",
     "worker-out-of-memory",
 ];
+
+/// Counts the requests that wait at a gateway while a healthy worker without stated slots could take them.
+const WAITS_FOR_A_GUESS: &str = "request-waited-without-stated-slots";
 
 /// The results of a range of seeds.
 #[derive(Default)]
@@ -45,6 +50,12 @@ impl Report {
         assert!(
             arrivals_us(&covey).eq(arrivals_us(&control)),
             "seed {seed}: both sides should receive the same requests"
+        );
+
+        let counters = &covey.outcome().coverage_counters;
+        assert!(
+            may_wait_for_a_guess(&plan) || !counters.contains_key(WAITS_FOR_A_GUESS),
+            "seed {seed}: with default settings, a request should wait only for stated slots or a healthy worker"
         );
 
         self.covey.add(&covey);
@@ -192,6 +203,15 @@ fn run(mut plan: Plan, method: Method) -> World {
     world.run_to_end();
     assert_eq!(world.outcome().violations, [], "seed {seed} with {method}");
     world
+}
+
+/// Returns whether a plan has admission control or several tenants.
+fn may_wait_for_a_guess(plan: &Plan) -> bool {
+    let workloads = plan.traffic();
+    let has_several_tenants = workloads
+        .iter()
+        .any(|workload| workload.client.key != workloads[0].client.key);
+    has_several_tenants || plan.serving.as_ref().unwrap().admission_control
 }
 
 fn arrivals_us(world: &World) -> impl Iterator<Item = u64> {

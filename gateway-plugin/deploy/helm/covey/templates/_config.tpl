@@ -18,19 +18,11 @@
 {{- toJson $all -}}
 {{- end -}}
 
-{{/* The setting `admission_control`, as JSON. It has no default, because it can mislead an existing autoscaler. */}}
+{{/* The setting `admission_control`, as JSON. */}}
 {{- define "covey.admissionControl" -}}
 {{- $byModel := deepCopy (.Values.config.admission_control | default dict) -}}
 {{- if or (not (kindIs "map" $byModel)) (hasKey $byModel "*") -}}
 {{- fail "config.admission_control is only for individual models: use the value admissionControl for all models" -}}
-{{- end -}}
-{{- if not (kindIs "bool" .Values.admissionControl) -}}
-{{- fail (join "\n" (list
-  "admissionControl is missing: add --set admissionControl=true (recommended) or --set admissionControl=false."
-  "Admission control protects the KV caches by queueing requests in Covey, where the engines cannot count them."
-  "An autoscaler that reads vllm:num_requests_waiting may therefore remove workers during an overload."
-  "Scale on covey_fleet_model_waiting_requests, which counts both queues. Do so even with admission control off,"
-  "because requests beyond the workers' concurrency limits still wait in Covey. See docs/autoscaling.md.")) -}}
 {{- end -}}
 {{- toJson (set $byModel "*" .Values.admissionControl) -}}
 {{- end -}}

@@ -40,7 +40,7 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation) {
         gateways: 2,
         tokenizer: None,
         endpoints: Endpoints::None,
-        extra: &[&keys, "w0.slots = 16"],
+        extra: &[&keys, "w0.slots = 16", "admission_control.'*' = true"],
     };
     let fleet = Fleet::start(&engines, setup).await;
 

@@ -24,6 +24,8 @@ use super::wait::{until, until_described, until_read};
 
 /// Clears the default `models` setting, so that the gateway relies on the models that workers report.
 pub(crate) const NO_MODELS: &str = "models = []";
+/// Makes a single tenant's requests wait for learned concurrency limits, and for KV cache headroom.
+pub(crate) const ADMISSION_CONTROL: &str = "admission_control.'*' = true";
 
 /// Makes a gateway notice worker changes quickly.
 pub(crate) const FAST_PROBES: &str =

@@ -8,11 +8,11 @@ use covey_testbed::launch::Settings;
 use super::engine::Engine;
 use crate::kit::*;
 
-/// Returns the settings of a gateway that knows only its workers' addresses.
+/// Returns the settings of a gateway with admission control that knows only its workers' addresses.
 pub(super) fn settings_at(addresses: impl IntoIterator<Item = SocketAddr>) -> Settings {
     let url = |address| format!("http://{address}");
     let urls: Vec<_> = addresses.into_iter().map(url).collect();
-    Process::settings("gateway", &urls).with(&[NO_MODELS])
+    Process::settings("gateway", &urls).with(&[NO_MODELS, ADMISSION_CONTROL])
 }
 
 /// Returns the settings of a gateway that connects directly to the engines, and has to learn their slots.

@@ -73,7 +73,7 @@ async fn requests_wait_for_full_engines_without_idle_slots() {
     let gateways = Process::members(
         &mesh,
         GATEWAYS,
-        &Served::settings("gateway", &fleet.engines),
+        &Served::settings("gateway", &fleet.engines).with(&[ADMISSION_CONTROL]),
     )
     .await;
     let send = async |number: usize| {

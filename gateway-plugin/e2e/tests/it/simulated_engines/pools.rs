@@ -93,7 +93,8 @@ async fn an_overloaded_pool_makes_no_request_of_other_pools_wait() {
     .await;
     let waiting = "covey_model_waiting_requests{model=\"a\"}";
     let mesh = Mesh::new().unwrap();
-    let gateways = Process::members(&mesh, 3, &Served::settings("gateway", &workers)).await;
+    let settings = Served::settings("gateway", &workers).with(&[ADMISSION_CONTROL]);
+    let gateways = Process::members(&mesh, 3, &settings).await;
     let (client, urls) = (
         Client::new().unwrap(),
         Vec::from_iter(gateways.iter().map(|it| it.url(""))),

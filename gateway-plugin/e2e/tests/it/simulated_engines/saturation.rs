@@ -19,10 +19,11 @@ fn conversation(system: &str, number: usize) -> Vec<Message> {
     ]
 }
 
-/// Starts a gateway in front of two engines that run four requests at once.
+/// Starts a gateway with admission control in front of two engines that run four requests at once.
 async fn start() -> (Lockstep, Process) {
     let fleet = Lockstep::start(2, 4, 10).await;
-    let settings = Served::settings("gateway", &fleet.engines).with(&[FAST_PROBES]);
+    let settings =
+        Served::settings("gateway", &fleet.engines).with(&[FAST_PROBES, ADMISSION_CONTROL]);
     (fleet, Process::launch(covey(&[]), &settings).await)
 }
 

@@ -10,9 +10,7 @@ const US_SERVICE: &str = "{ url = 'http://vllm.us:8000', discover = 'dns', zone 
 /// Parses a configuration with these top-level settings and `[[workers]]` entries.
 fn with_workers(settings: &str, entries: &[&str]) -> Result<Config, String> {
     let entries = entries.join(", ");
-    parse_only(&format!(
-        "{settings}\nadmission_control.'*' = true\nworkers = [{entries}]"
-    ))
+    parse_only(&format!("{settings}\nworkers = [{entries}]"))
 }
 
 fn name(zone: Option<&ZoneName>) -> Option<&str> {

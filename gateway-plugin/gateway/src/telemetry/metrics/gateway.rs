@@ -127,22 +127,23 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
         &|worker| Some(worker.local_load().queued_tokens as f64),
     )?;
 
-    controllers(page, &workers)?;
+    controllers(page, router, &workers)?;
     problems(page, router, &workers)?;
     coverage(page, covey, &workers)
 }
 
 /// Writes the limits that admission control has set for each worker, and the KV cache usage that it reacts to.
-fn controllers(page: &mut Page<'_>, workers: &[(&str, &Arc<Worker>)]) -> Result<(), Error> {
+fn controllers(
+    page: &mut Page<'_>,
+    router: &Router,
+    workers: &[(&str, &Arc<Worker>)],
+) -> Result<(), Error> {
     worker_gauge(
         page,
         workers,
         "covey_worker_concurrency_limit",
         "The most requests that all gateways together may send the worker; absent if there is no limit",
-        &|worker| {
-            let limit = worker.concurrency_limit();
-            (limit < u32::MAX).then_some(limit.into())
-        },
+        &|worker| router.concurrency_limit(worker).map(f64::from),
     )?;
     worker_gauge(
         page,

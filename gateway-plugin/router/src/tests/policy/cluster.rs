@@ -100,13 +100,14 @@ impl Cluster {
         })
     }
 
-    /// Starts gateways with changed settings, and lets them probe their workers.
+    /// Starts gateways with admission control and changed settings, and lets them probe their workers.
     pub(super) fn with_config(
         gateways: usize,
         engines: Vec<Engine>,
         change: impl FnOnce(&mut Config),
     ) -> Self {
-        let mut config = Config::new((0..engines.len()).map(worker_spec).collect());
+        let specs = (0..engines.len()).map(worker_spec).collect();
+        let mut config = crate::tests::with_admission_control(Config::new(specs));
         change(&mut config);
         Self::with_configs(vec![config; gateways], engines)
     }

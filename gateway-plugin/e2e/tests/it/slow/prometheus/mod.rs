@@ -132,6 +132,7 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
         "limits.probe_interval = '500ms'",
         // The requests of this test exceed the capacity, so that there is a watermark.
         "engines.capacity_tokens = 8000",
+        ADMISSION_CONTROL,
         &format!("w0.events = '{}'", engine.endpoint),
     ]);
     let gateways = Process::members(&mesh, 3, &settings).await;
