@@ -267,19 +267,25 @@ def workers_needed(simulator):
 
 
 def autoscaling(simulator):
-    run = partial(simulator.run, "questions/autoscaling.toml", "covey")
+    def run(*settings):
+        return [
+            simulator.run("questions/autoscaling.toml", "covey", f"admission_control={is_on}", *settings)
+            for is_on in ("false", "true")
+        ]
+
     policies = {"Covey's estimate": run()}
     for target in KV_USAGE_TARGETS:
         settings = ["autoscaler.metric=kv-cache-usage", f"autoscaler.threshold={target}"]
         policies[f"KV cache usage, target {percent(target)}"] = run(*settings)
     policies["The engines' queue length"] = run("autoscaler.metric=engine-waiting")
 
-    rows = []
-    for name, policy in policies.items():
-        fleet = policy.results["mean"]["autoscaling"]
-        goodput = f"{100 * policy['goodput_ratio']:.1f} %"
-        rows.append([name, f"{fleet['gpu_hours']:.1f}", round(fleet["peak_workers"]), goodput])
-    return Figure(table(["Scaling on", "GPU-hours", "Peak workers", "Goodput"], rows))
+    columns = {
+        "GPU-hours": lambda run: f"{run.results['mean']['autoscaling']['gpu_hours']:.1f}",
+        "Peak workers": lambda run: f"{run.results['mean']['autoscaling']['peak_workers']:.0f}",
+        "Goodput": lambda run: percent(run["goodput_ratio"], digits=1),
+    }
+    rows = [[name, *(" / ".join(map(show, runs)) for show in columns.values())] for name, runs in policies.items()]
+    return Figure(table(["Scaling on", *columns], rows))
 
 
 def zones(simulator):
