@@ -170,7 +170,7 @@ impl ModelView {
         if self.has_unaddressed_ranks {
             "Set `data_parallel` on the workers, as `covey doctor` shows. Until then, each conversation fills the caches of several ranks."
         } else if self.is_admission_control_off {
-            "Turn on admission control with the setting `admission_control`, so that new conversations wait until they fit. To avoid waiting, add workers or give the engines larger caches, for example in host memory. Neither helps if follow-ups also miss at low load: then look for changing text, such as the time, in the chat template."
+            "Turn on admission control with the setting `admission_control`, so that new conversations wait until they fit. To avoid waiting, add workers or give the engines larger caches, for example in host memory."
         } else {
             "Add workers, or give the engines larger caches, for example in host memory."
         }

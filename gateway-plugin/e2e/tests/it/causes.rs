@@ -114,10 +114,7 @@ async fn thrashing_caches_get_the_advice_to_turn_on_admission_control() {
         let incidents = until_read(kind, async || incidents(&gateway).await, has_incident).await;
         let action = &find(&incidents, kind).unwrap().action;
         assert!(action.contains("`admission_control`"), "{action}");
-        assert!(
-            find(&incidents, "predictions_wrong").is_none(),
-            "{incidents:?}"
-        );
+        assert!(!format!("{incidents:?}").contains("chat template"));
     };
 
     tokio::join!(
