@@ -73,8 +73,9 @@ fn a_wrong_cache_size_does_no_harm_and_is_corrected() {
     ] {
         let keys = format!("gateways = 2\nassumed_cache_tokens = {tokens}");
         let agents = AGENTS.replace("240s", "360s").replace("120s", "240s");
-        let both = results(&[&keys, BOTH, &agents.replace("72", clients)]);
-        let [with, without] = both.map(|it| it.whole.throughput_per_s.unwrap());
+        let agents = agents.replace("72", clients);
+        let [with, without] = ["compare = ['covey']", "compare = ['no-admission']"]
+            .map(|method| mean_throughput(&[&keys, method, &agents]));
         assert!(
             with >= gain * without,
             "{tokens}, {clients}: {with} and {without}"

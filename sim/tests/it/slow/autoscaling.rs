@@ -32,8 +32,9 @@ fn run(keys: &[&str], clients: u32) -> (Results, ScalingResults) {
 }
 
 #[test]
-fn the_signal_is_steady_at_twice_the_capacity() {
-    let fixed = "workers = 4\nautoscaler = { min_workers = 4, max_workers = 4 }";
+fn with_admission_control_the_signal_is_steady_at_twice_the_capacity() {
+    let fixed =
+        "admission_control = true\nworkers = 4\nautoscaler = { min_workers = 4, max_workers = 4 }";
     let (_, scaling) = run(&[fixed, SLO, "warmup = '3m'\nduration = '7m'"], 80);
 
     let samples = scaling.over_time.iter();
