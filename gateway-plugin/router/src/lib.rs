@@ -44,6 +44,7 @@ pub use self::config::{
 pub use self::end::{End, Failure};
 pub use self::engine::{ANY_MODEL, Endpoint, EndpointError, EngineMetrics, KvEventSource};
 pub use self::host::MeshHost;
+pub use self::load::concurrency_limit;
 pub use self::mesh::{
     DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts, MeshLink, Sink, Subscriptions,
     VIEW_AGE_MAX, View,
@@ -53,7 +54,7 @@ pub use self::random::mix;
 pub use self::rejection::Rejection;
 pub use self::request::{Dispatch, ENGINE_START_MAX, Lease, Stall, is_client_retry, session};
 pub use self::router::Router;
-pub use self::scheduler::QueueLengths;
+pub use self::scheduler::{OUTAGE_GRACE, QueueLengths};
 pub use self::scoring::{
     Candidate, Decision, Outcome, PendingCounts, Prediction, Reason, ScoreTerms, Shadow, Wait,
     eviction_cost,

@@ -4,7 +4,6 @@
 //! search of a violation, and [`shrink`] reduces a failing scenario to a small one. [`mutant`] lists the deliberate
 //! bugs that test the checkers themselves.
 
-pub mod activity;
 pub mod convergence_times;
 pub mod coverage_counters;
 pub mod invariants;

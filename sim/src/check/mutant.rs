@@ -3,6 +3,10 @@
 //! Each mutant is a named switch in the protocol code that disables one rule and leaves its fallbacks intact. Labels
 //! such as P1 and R5 refer to the numbered rules in `gateway-plugin/docs/protocol.md`.
 
+use crate::compare::{Method, Twin};
+
+const LEAST_CONNECTIONS: Twin = Twin::Method(Method::LeastConnections);
+
 /// Whether this build can activate mutants.
 pub const COMPILED_IN: bool = covey_crdt::mutant::COMPILED_IN;
 
@@ -11,10 +15,21 @@ pub const COMPILED_IN: bool = covey_crdt::mutant::COMPILED_IN;
 pub struct Mutant {
     /// The name of the switch that activates the bug.
     pub name: &'static str,
-    /// A seed that violates an invariant when the bug is active, or `None` if a dedicated test covers the bug.
-    pub seed: Option<u64>,
+    /// What exposes the bug.
+    pub found_by: FoundBy,
     /// The bug and its effect.
     pub description: &'static str,
+}
+
+/// What exposes a mutant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FoundBy {
+    /// This seed of the fault swarm violates an invariant.
+    Swarm(u64),
+    /// In this seed of the workload search, Covey loses to this twin.
+    Twin(u64, Twin),
+    /// A test with its own scenario.
+    Test,
 }
 
 impl Mutant {
@@ -28,250 +43,270 @@ impl Mutant {
 pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "watermark-outlives-incarnation",
-        seed: Some(3),
+        found_by: FoundBy::Swarm(3),
         description: "P1 off: the watermark of a holder survives a higher incarnation, so the state depends on \
             the order of ops",
     },
     Mutant {
         name: "paths-by-alias",
-        seed: Some(9),
+        found_by: FoundBy::Swarm(9),
         description: "P2 off: a run is found by its first 64-bit hash, independent of the path before it, so two \
             chains are merged into one",
     },
     Mutant {
         name: "dirty-at-session-end",
-        seed: Some(7),
+        found_by: FoundBy::Swarm(7),
         description: "P4 off: a replica is marked dirty when a session ends, not from its first merged piece",
     },
     Mutant {
         name: "piece-without-target",
-        seed: Some(42),
+        found_by: FoundBy::Swarm(42),
         description: "P5 off: the pieces of a dirty donor contain its vector but not its target, so the receiver \
             is marked clean too early",
     },
     Mutant {
         name: "targets-kept",
-        seed: Some(3),
+        found_by: FoundBy::Swarm(3),
         description: "P6 off: a dirty replica waits without limit for ops that were lost with their writer",
     },
     Mutant {
         name: "median-without-self",
-        seed: Some(122),
+        found_by: FoundBy::Swarm(122),
         description: "P11 off: the clock median excludes the gateway itself, so one slow gateway silences two \
             healthy ones",
     },
     Mutant {
         name: "late-probe-believed",
-        seed: Some(16),
+        found_by: FoundBy::Swarm(16),
         description: "P12 off: a probe that started before the incarnation was adopted can raise it with the old \
             boot ID",
     },
     Mutant {
         name: "no-periodic-repair",
-        seed: None,
+        found_by: FoundBy::Test,
         description: "P13 off: a gateway starts repair sessions only if vectors or digests differ",
     },
     Mutant {
         name: "vector-cut-locally",
-        seed: Some(49),
+        found_by: FoundBy::Swarm(49),
         description: "P14 off: gateways drop different vector entries, fetch them again and drop them again",
     },
     Mutant {
         name: "overtaken-feed-continues",
-        seed: None,
+        found_by: FoundBy::Test,
         description: "P15 off: a publisher continues its generation although the replicated feed has a higher \
             one",
     },
     Mutant {
         name: "cloned-replica-id-continues",
-        seed: None,
+        found_by: FoundBy::Test,
         description: "P16 off: two processes with one replica ID both continue to use it",
     },
     Mutant {
         name: "timestamps-keyed-alone",
-        seed: None,
+        found_by: FoundBy::Test,
         description: "P16 off: of two paths with one timestamp, only the first to arrive is stored",
     },
     Mutant {
         name: "tombstones-uncut",
-        seed: Some(4),
+        found_by: FoundBy::Swarm(4),
         description: "R5 off: tombstones of removed workers are never cut",
     },
     Mutant {
         name: "silence-removes-workers",
-        seed: Some(156),
+        found_by: FoundBy::Swarm(156),
         description: "I22: a worker is removed once no reachable gateway has listed it for a minute",
     },
     Mutant {
         name: "raised-continues",
-        seed: None,
+        found_by: FoundBy::Test,
         description: "R11 off: a subscriber does not start a generation after the incarnation was raised by force",
     },
     Mutant {
         name: "outage-is-restart",
-        seed: Some(23),
+        found_by: FoundBy::Swarm(23),
         description: "I16: an engine without a start time counts as restarted whenever it was unreachable",
     },
     Mutant {
         name: "held-ops-unbounded",
-        seed: Some(115),
+        found_by: FoundBy::Swarm(115),
         description: "I9: the buffer for ops with timestamps beyond the clock tolerance is unbounded",
     },
     Mutant {
         name: "capacity-grows",
-        seed: Some(20),
+        found_by: FoundBy::Swarm(20),
         description: "capacity can grow within an incarnation: the last published value applies, not the \
             smallest",
     },
     Mutant {
         name: "held-counted",
-        seed: Some(3),
+        found_by: FoundBy::Swarm(3),
         description: "the vector counts held ops, so they are considered applied but never take effect",
     },
     Mutant {
         name: "future-slice-accepted",
-        seed: Some(18),
+        found_by: FoundBy::Swarm(18),
         description: "rule (c) off: repair accepts timestamps and watermarks beyond the clock tolerance",
     },
     Mutant {
         name: "adopts-v-end",
-        seed: Some(0),
+        found_by: FoundBy::Swarm(0),
         description: "a session adopts the vector that the donor has at its end, so ops that the donor applied \
             during the session are lost",
     },
     Mutant {
         name: "restores-last-vector",
-        seed: Some(172),
+        found_by: FoundBy::Swarm(172),
         description: "a warm restart adopts the vector of the last section, so ops that were applied during the \
             save are lost",
     },
     Mutant {
         name: "advertises-while-dirty",
-        seed: Some(3),
+        found_by: FoundBy::Swarm(3),
         description: "a dirty replica reports that it is clean and advertises its digest",
     },
     Mutant {
         name: "loads-dropped",
-        seed: Some(0),
+        found_by: FoundBy::Swarm(0),
         description: "load registers are never sent, so each gateway balances only its own requests",
     },
     Mutant {
         name: "pending-kept",
-        seed: Some(0),
+        found_by: FoundBy::Swarm(0),
         description: "the pending prompts of a peer are not withdrawn when it is lost, so they attract requests \
             permanently",
     },
     Mutant {
         name: "pending-unbounded",
-        seed: Some(21),
+        found_by: FoundBy::Swarm(21),
         description: "I9: the pending prompts of a gateway are bounded for each worker, but not in total",
     },
     Mutant {
         name: "trimmed-unsaid",
-        seed: Some(15),
+        found_by: FoundBy::Swarm(15),
         description: "a pull for ops that are no longer retained is not answered, so no session starts",
     },
     Mutant {
         name: "step-back-ignored",
-        seed: Some(12),
+        found_by: FoundBy::Swarm(12),
         description: "rule (d) off: after its clock stepped back, a gateway still issues timestamps from the old, \
             faster clock",
     },
     Mutant {
         name: "ahead-publishes",
-        seed: Some(0),
+        found_by: FoundBy::Swarm(0),
         description: "rule (a) off: a gateway whose clock is ahead of the mesh still publishes",
     },
     Mutant {
         name: "timestamps-before-joining",
-        seed: Some(0),
+        found_by: FoundBy::Swarm(0),
         description: "rule (e) off: a joining gateway publishes before it has merged the clock reading of a peer",
     },
     Mutant {
         name: "dead-incarnation-applied",
-        seed: Some(0),
+        found_by: FoundBy::Swarm(0),
         description: "an op from an older incarnation is applied to the current incarnation",
     },
     Mutant {
         name: "touch-ignores-watermark",
-        seed: Some(25),
+        found_by: FoundBy::Swarm(25),
         description: "a late touch restores blocks at or below the watermark",
     },
     Mutant {
         name: "vector-jumps-back",
-        seed: Some(4),
+        found_by: FoundBy::Swarm(4),
         description: "the vector adopted after a session replaces the local one even where the local one is ahead",
     },
     Mutant {
         name: "feed-gap-applied",
-        seed: Some(16),
+        found_by: FoundBy::Swarm(16),
         description: "an op of a feed is applied although the previous one is missing, so the state never existed \
             in the engine",
     },
     Mutant {
         name: "feed-op-impure",
-        seed: Some(9),
+        found_by: FoundBy::Swarm(9),
         description: "P3 off: the content of a feed op depends on its publisher, so two publishers create \
             different ops for one position",
     },
     Mutant {
         name: "layout-not-repaired",
-        seed: Some(16),
+        found_by: FoundBy::Swarm(16),
         description: "an exported feed lacks the layout, so a joining gateway cannot score hybrid workers",
     },
     Mutant {
+        name: "idle-scrapes-gossiped",
+        found_by: FoundBy::Swarm(2),
+        description: "I10: every scrape of an idle worker changes a register, so the mesh never becomes quiet",
+    },
+    Mutant {
         name: "full-queue-rejects-newcomer",
-        seed: Some(23),
+        found_by: FoundBy::Swarm(23),
         description: "I14: a full queue rejects a light tenant instead of pushing out an entry of the heaviest one",
     },
     Mutant {
         name: "queue-ignores-peers",
-        seed: Some(35),
+        found_by: FoundBy::Twin(23, Twin::OneGateway),
         description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
     },
     Mutant {
         name: "kv-budget-tiny",
-        seed: Some(47),
-        description: "I16: the KV budget is 1 % of the cache, so requests wait next to almost empty caches",
+        found_by: FoundBy::Twin(47, LEAST_CONNECTIONS),
+        description: "I17: the KV budget is 1 % of the cache, so requests wait next to almost empty caches",
     },
     Mutant {
         name: "weights-ignored",
-        seed: Some(11),
-        description: "I16: the fair queue gives all tenants the same share, whatever their weights",
+        found_by: FoundBy::Test,
+        description: "I14: the fair queue gives all tenants the same share, whatever their weights",
+    },
+    Mutant {
+        name: "priorities-ignored",
+        found_by: FoundBy::Swarm(323),
+        description: "I14: the fair queue treats all requests as equally urgent",
+    },
+    Mutant {
+        name: "newcomer-not-lifted",
+        found_by: FoundBy::Test,
+        description: "I14: a tenant that starts late stalls the others until it has had as much service",
+    },
+    Mutant {
+        name: "virtual-times-relayed",
+        found_by: FoundBy::Test,
+        description: "I16: gateways pass on each other's virtual times, so clock skew starves a tenant",
     },
     Mutant {
         name: "metrics-ignored",
-        seed: Some(5),
+        found_by: FoundBy::Test,
         description: "I17: scrapes do not correct the estimated sequences and tokens of running requests",
     },
     Mutant {
         name: "retry-skips-admission",
-        seed: Some(5),
+        found_by: FoundBy::Swarm(341),
         description: "I18: a retry starts regardless of the concurrency limit",
     },
     Mutant {
         name: "limit-ignores-peers",
-        seed: Some(5),
+        found_by: FoundBy::Twin(47, Twin::OneGateway),
         description: "I18: each gateway uses a worker's whole concurrency limit",
     },
     Mutant {
         name: "outage-empties-queue",
-        seed: Some(5),
+        found_by: FoundBy::Swarm(239),
         description: "I18: queued requests fail as soon as their last worker is lost",
     },
     Mutant {
         name: "peers-use-every-worker",
-        seed: Some(311),
+        found_by: FoundBy::Test,
         description: "I19: a gateway leaves slots free for a peer that cannot reach their worker",
     },
     Mutant {
         name: "failed-read-published",
-        seed: Some(743),
+        found_by: FoundBy::Swarm(743),
         description: "I19: a probe that a proxy rejected is shared as an empty result",
     },
     Mutant {
         name: "usage-not-reconciled",
-        seed: Some(17),
+        found_by: FoundBy::Swarm(89),
         description: "I19: the gateways' views of a tenant's usage stay different after a partition",
     },
 ];

@@ -10,8 +10,9 @@ use covey_mesh::limits::Sizes;
 use rayon::prelude::*;
 use serde::Serialize;
 
-use crate::check::mutant::Mutant;
+use crate::check::mutant::{FoundBy, Mutant};
 use crate::check::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
+use crate::compare::{RandomScenario, Twin, TwinRun};
 use crate::scenario::Plan;
 use crate::world::{RunOptions, World};
 
@@ -28,8 +29,9 @@ pub struct MutantSearch {
     pub name: &'static str,
     /// The bug and its effect.
     pub description: &'static str,
-    /// The violated invariant, or `panic` if an assertion failed. `None` if no seed exposed the mutant.
-    pub invariant: Option<&'static str>,
+    /// The violated invariant, `panic` if an assertion failed, or the twin to which Covey lost. `None` if no seed
+    /// exposed the mutant.
+    pub invariant: Option<String>,
     /// The seed that exposed the mutant.
     pub seed: Option<u64>,
     /// Whether the stored seed no longer exposes the mutant.
@@ -39,7 +41,7 @@ pub struct MutantSearch {
 impl fmt::Display for MutantSearch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "| `{}` | {} | ", self.name, self.description)?;
-        match self.invariant.zip(self.seed) {
+        match self.invariant.as_ref().zip(self.seed) {
             Some((invariant, seed)) if self.is_outdated => {
                 write!(
                     f,
@@ -60,36 +62,48 @@ pub fn search_all(
 ) -> Vec<MutantSearch> {
     let searches = mutants
         .par_iter()
-        .filter_map(|mutant| Some(search(*mutant, mutant.seed?)))
+        .filter_map(|mutant| search(*mutant))
         .inspect(&on_result);
     on_threads(jobs, || searches.collect())
 }
 
-/// Finds a seed that fails with the mutant and passes without it, trying `stored_seed` first.
-fn search(mutant: Mutant, stored_seed: u64) -> MutantSearch {
-    let other_seeds = CHECKED_SEEDS
-        .filter(|seed| *seed != stored_seed && can_trigger(mutant, &Plan::from_seed(*seed)));
+/// Finds a seed that fails with the mutant and passes without it, trying the stored seed first. Returns `None` if the
+/// mutant has no stored seed.
+fn search(mutant: Mutant) -> Option<MutantSearch> {
+    let (stored_seed, twin) = match mutant.found_by {
+        FoundBy::Swarm(seed) => (seed, None),
+        FoundBy::Twin(seed, twin) => (seed, Some(twin)),
+        FoundBy::Test => return None,
+    };
+    let failure = |seed| match twin {
+        Some(twin) => is_lost(seed, twin).then(|| format!("twin {twin}")),
+        None => first_violation(seed).map(str::to_owned),
+    };
+
+    let other_seeds =
+        CHECKED_SEEDS.filter(|seed| *seed != stored_seed && can_trigger(mutant, *seed));
     let mut candidates = std::iter::once(stored_seed).chain(other_seeds);
 
     let found = candidates.find_map(|seed| {
-        let invariant = mutant.with(|| first_violation(seed))?;
-        let passes_without_mutant = first_violation(seed).is_none();
+        let invariant = mutant.with(|| failure(seed))?;
+        let passes_without_mutant = failure(seed).is_none();
         passes_without_mutant.then_some((seed, invariant))
     });
 
     let (seed, invariant) = found.unzip();
-    MutantSearch {
+    Some(MutantSearch {
         name: mutant.name,
         description: mutant.description,
         invariant,
         seed,
         is_outdated: seed != Some(stored_seed),
-    }
+    })
 }
 
-/// Returns whether the mutant can have any effect in `plan`. Some bugs need rare settings, so most plans can be
+/// Returns whether the mutant can have any effect with a seed. Some bugs need rare settings, so most seeds can be
 /// skipped.
-fn can_trigger(mutant: Mutant, plan: &Plan) -> bool {
+fn can_trigger(mutant: Mutant, seed: u64) -> bool {
+    let plan = Plan::from_seed(seed);
     let sizes = &plan.sizes;
     let defaults = Sizes::default();
 
@@ -101,18 +115,20 @@ fn can_trigger(mutant: Mutant, plan: &Plan) -> bool {
         "tombstones-uncut" => sizes.tombstones < defaults.tombstones,
         "restores-last-vector" => plan.saves.is_some(),
         "full-queue-rejects-newcomer"
-        | "queue-ignores-peers"
-        | "kv-budget-tiny"
-        | "weights-ignored"
-        | "metrics-ignored"
+        | "priorities-ignored"
         | "retry-skips-admission"
-        | "limit-ignores-peers"
         | "outage-empties-queue"
-        | "peers-use-every-worker"
         | "failed-read-published"
         | "usage-not-reconciled" => Plan::is_scheduling_seed(plan.seed),
         _ => true,
     }
+}
+
+/// Returns whether Covey loses to `twin` in a seed of the workload search.
+fn is_lost(seed: u64, twin: Twin) -> bool {
+    let twin_runs =
+        RandomScenario::from_seed(seed).and_then(|drawn| TwinRun::all(&drawn.scenario(), &[twin]));
+    twin_runs.is_ok_and(|runs| runs.iter().any(|run| run.loss().is_some()))
 }
 
 /// Returns the first invariant that a seed violates, or `panic` if the run panics.

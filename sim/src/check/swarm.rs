@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::check::activity::CheckActivity;
 use crate::check::convergence_times::ConvergenceTimes;
 use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
@@ -58,8 +57,6 @@ pub struct Report {
     pub ops: BTreeMap<u64, u64>,
     /// The convergence time of each seed that converged.
     pub convergence: ConvergenceTimes,
-    /// For how long the queueing checks were active, summed over all seeds.
-    pub activity: CheckActivity,
     /// Total CPU time across all threads, in seconds.
     pub cpu_s: f64,
 }
@@ -100,7 +97,6 @@ impl Report {
 
         let outcome = result.outcome;
         self.ops.insert(seed, outcome.ops);
-        self.activity += outcome.activity;
         // A scheduling run ends with a backlog, so its time would measure the engines rather than the mesh.
         if let Some(ms) = outcome.converged_ms
             && !Plan::is_scheduling_seed(seed)

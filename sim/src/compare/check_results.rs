@@ -11,7 +11,6 @@ use covey_crdt::timestamp::Watermark;
 use covey_mesh::node::Node;
 use serde::Serialize;
 
-use crate::check::activity::CheckActivity;
 use crate::check::invariants::Violation;
 use crate::check::trace::plan_hash;
 use crate::world::{ReplicationCounters, World};
@@ -52,9 +51,6 @@ pub struct CheckResults {
     pub replication: ReplicationCounters,
     /// How often each situation of interest occurred.
     pub coverage_counters: BTreeMap<&'static str, u64>,
-    /// For how long the queueing checks were active.
-    #[serde(rename = "check_activity")]
-    pub activity: CheckActivity,
 }
 
 impl CheckResults {
@@ -81,7 +77,6 @@ impl CheckResults {
             replica_ids: vector_sizes.max().unwrap_or(0),
             replication: outcome.replication,
             coverage_counters: outcome.coverage_counters.clone(),
-            activity: outcome.activity,
         }
     }
 

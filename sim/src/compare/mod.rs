@@ -38,7 +38,4 @@ pub use sizing::{
     SloVerdict, Trial, add_sensitivity, size,
 };
 pub use statistics::deviation;
-pub use workload_swarm::{
-    RandomComparison, RandomComparisonError, Standings, TailLatency, compare_random_scenario,
-    random_scenario,
-};
+pub use workload_swarm::{Gap, Measure, RandomScenario, Twin, TwinRun};

@@ -358,7 +358,7 @@ impl Period {
         let output_tokens: u64 = sample
             .completed
             .iter()
-            .map(|request| u64::from(request.output_tokens))
+            .map(|request| u64::from(request.output_tokens) * u64::from(request.sequences))
             .sum();
 
         let requests_by_worker = worker_loads(requests(), workers, |_| 1);
@@ -647,6 +647,7 @@ mod tests {
             prompt_tokens: 2_000,
             cached_tokens: 500,
             output_tokens: 11,
+            sequences: 1,
             ..Served::default()
         }
     }

@@ -9,7 +9,6 @@ use serde::Serialize;
 use super::measure::{InvariantError, measure};
 use super::results::Results;
 use super::{CheckResults, Method};
-use crate::check::activity::CheckActivity;
 use crate::scenario::file::{Scenario, Verdict};
 use crate::world::World;
 
@@ -23,14 +22,6 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Returns for how long the queueing checks were active, summed over all checked runs.
-    #[must_use]
-    pub fn check_activity(&self) -> CheckActivity {
-        let runs = self.methods.iter().flat_map(|results| &results.runs);
-        runs.filter_map(|run| Some(run.results.checks.as_ref()?.activity))
-            .sum()
-    }
-
     /// Returns the runs whose checks found a violation.
     pub fn failures(&self) -> impl Iterator<Item = Failure<'_>> {
         self.methods.iter().flat_map(|results| {

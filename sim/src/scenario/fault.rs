@@ -322,6 +322,53 @@ pub enum Fault {
     },
 }
 
+impl Fault {
+    /// Returns for how many milliseconds the fault lasts. It is 0 for a fault that only another event can end.
+    #[must_use]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the others have no duration"
+    )]
+    pub const fn duration_ms(self) -> u64 {
+        match self {
+            Self::Cut { for_ms, .. }
+            | Self::Degrade { for_ms, .. }
+            | Self::Flap { for_ms, .. }
+            | Self::Pause { for_ms, .. }
+            | Self::NewerVersion { for_ms, .. }
+            | Self::Freeze { for_ms, .. }
+            | Self::Suspect { for_ms, .. }
+            | Self::MemberFlap { for_ms, .. }
+            | Self::WorkersDown { for_ms, .. }
+            | Self::WorkersPaused { for_ms, .. }
+            | Self::MemoryShortage { for_ms, .. }
+            | Self::BlockOwner { for_ms, .. }
+            | Self::WorkerPath { for_ms, .. }
+            | Self::FreezeOwners { for_ms, .. }
+            | Self::WorkerFlap { for_ms, .. }
+            | Self::Remove { for_ms, .. } => for_ms,
+            _ => 0,
+        }
+    }
+
+    /// Returns whether the fault changes only the workers or the load, so that it can occur with any number of gateways.
+    #[must_use]
+    pub const fn spares_gateways(self) -> bool {
+        matches!(
+            self,
+            Self::WorkerRestart { .. }
+                | Self::WorkersDown { .. }
+                | Self::WorkersPaused { .. }
+                | Self::MemoryShortage { .. }
+                | Self::Add { .. }
+                | Self::Drain { .. }
+                | Self::Undrain { .. }
+                | Self::SlowDown { .. }
+                | Self::Surge { .. }
+        )
+    }
+}
+
 /// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -102,16 +102,6 @@ impl NetworkPlan {
     pub fn delay_us(&self) -> u64 {
         self.delay_ms * 1_000 + self.delay_rest_us.map_or(0, u64::from)
     }
-
-    /// Returns whether every frame takes at most `limit_us`, apart from faults.
-    pub(crate) fn delivers_within(&self, limit_us: u64) -> bool {
-        let is_reliable = self.loss_ppm == 0 && self.break_chance == 0.0;
-        let is_unlimited = self.bytes_per_s.is_none() && self.queues.is_none();
-        is_reliable
-            && is_unlimited
-            && self.overrides.is_empty()
-            && (self.delay_ms + self.jitter_ms) * 1_000 <= limit_us
-    }
 }
 
 impl fmt::Display for NetworkPlan {

@@ -17,6 +17,8 @@ pub mod presets;
 mod serving;
 mod zone;
 
+use std::collections::BTreeSet;
+
 use covey_crdt::limits::TOMBSTONES_MAX;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
@@ -366,6 +368,14 @@ impl Plan {
             .as_ref()
             .map(|serving| serving.workload.traffic())
             .unwrap_or_default()
+    }
+
+    /// Returns whether the requests come from more than one tenant.
+    pub(crate) fn has_several_tenants(&self) -> bool {
+        let traffic = self.traffic();
+        let tenants: BTreeSet<u64> = traffic.iter().flat_map(Traffic::tenant_ids).collect();
+        let names_tenants = |workload: &Traffic| workload.client.named_tenants.is_some();
+        tenants.len() > 1 || traffic.iter().any(names_tenants)
     }
 
     /// Returns the engines' block size in tokens.

@@ -70,6 +70,13 @@ pub struct Serving {
     /// Whether the routers and mesh nodes are told no zones. Requests still pay the delays between zones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_zones: bool,
+    /// Changes the routers' random choices, and nothing else.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub router_seed: u64,
+}
+
+const fn is_zero(value: &u64) -> bool {
+    *value == 0
 }
 
 /// Identical workers with consecutive numbers.

@@ -66,10 +66,4 @@ impl RequestForm {
         }
         1
     }
-
-    /// Returns whether the request looks larger than it is.
-    #[must_use]
-    pub const fn is_misleading(self) -> bool {
-        matches!(self, Self::IgnoredSequences(_) | Self::IgnoredText(_))
-    }
 }

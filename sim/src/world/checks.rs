@@ -2,7 +2,8 @@
 //!
 //! Cheap checks compare the state digests of all nodes. Expensive checks *expand* a replica, which means listing every
 //! cache block that it records, and compare the result with the oracle (the reference model). They cover one random
-//! node per second, and every distinct replica after convergence.
+//! node per second, and every distinct replica after convergence. A benchmark's replicas are far larger than the fault
+//! swarm's, so it [expands them less often](World::is_expansion_due).
 //!
 //! A [`Slot`] is a gateway's simulated machine, and a node is the mesh state machine running on it. A node is *clean*
 //! if its version vector describes its state exactly.
@@ -98,7 +99,7 @@ impl World {
             .extend(mismatch.map(|message| Violation::new("I1", message)));
     }
 
-    /// Runs all checks on one node, chosen at random from those that changed since they were last checked.
+    /// Checks one node, chosen at random from those that changed since they were last checked.
     fn check_random_node(&mut self) {
         let changed = self
             .nodes()
@@ -121,9 +122,21 @@ impl World {
             ));
         }
 
-        self.check_nodes(&[slot_index]);
-        self.check_predictions(slot_index);
+        self.check_future_timestamps(slot_index);
         self.check_reports(slot_index);
+
+        if self.is_expansion_due() {
+            self.ops_at_expansion = self.oracle.written();
+            self.check_consistency(slot_index);
+            self.check_nodes(&[slot_index]);
+            self.check_predictions(slot_index);
+        }
+    }
+
+    /// Returns whether to compare a whole replica with the oracle, which takes time in proportion to all ops so far. A
+    /// benchmark waits until there are four times as many, so that the last comparison accounts for most of the cost.
+    const fn is_expansion_due(&self) -> bool {
+        !self.is_benchmark || self.oracle.written() >= 4 * self.ops_at_expansion
     }
 
     /// Checks all nodes. Identical replicas are only expanded once.
@@ -179,11 +192,6 @@ impl World {
 
     /// Expands the given nodes' replicas and compares every block with the oracle and the engines' real caches.
     fn check_nodes(&mut self, nodes: &[usize]) {
-        for slot_index in nodes {
-            self.check_future_timestamps(*slot_index);
-            self.check_consistency(*slot_index);
-        }
-
         let mut states = Vec::new();
         for &slot_index in nodes {
             let slot = &self.slots[slot_index];

@@ -157,6 +157,8 @@ pub struct World {
     /// Whether the fault phase has ended.
     is_recovering: bool,
     quiet: Option<Quiet>,
+    /// How many ops had been written when the periodic checks last expanded a replica.
+    ops_at_expansion: u64,
     /// Counts commands to KV event subscribers and updates to router registers. Both can continue for a while after
     /// convergence, which delays the idle traffic measurement.
     role_changes: u64,
@@ -264,6 +266,7 @@ impl World {
             is_warming_up,
             is_recovering: false,
             quiet: None,
+            ops_at_expansion: 0,
             role_changes: 0,
             needs_propagation: false,
             needs_slow_donor: false,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::ReplicationCounters;
-use crate::check::activity::CheckActivity;
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 use crate::workload::RequestRole;
@@ -19,7 +18,7 @@ pub enum Checks {
     Digests,
     /// Expands replicas once, after convergence.
     AtEnd,
-    /// Expands one replica per second, and all after convergence.
+    /// Also expands replicas during the run: one per second in a protocol test, and ever more rarely in a benchmark.
     #[default]
     Full,
 }
@@ -139,6 +138,8 @@ pub struct Served {
     pub cached_tokens: u32,
     /// The response length.
     pub output_tokens: u32,
+    /// The number of completions (`n`), each of which has that length.
+    pub sequences: u32,
     /// Whether the request continues an existing session.
     pub is_followup: bool,
     /// Whether the request starts a task.
@@ -217,8 +218,6 @@ pub struct Outcome {
     pub bound_ms: u64,
     /// How often each situation of interest occurred.
     pub coverage_counters: BTreeMap<&'static str, u64>,
-    /// For how long the queueing checks were active.
-    pub activity: CheckActivity,
     /// Virtual microseconds at the end of the run.
     pub ended_us: u64,
 }

@@ -7,7 +7,7 @@
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::host::Host;
-use covey_mesh::input::{Input, Link, MonoTime};
+use covey_mesh::input::{Input, Link, Load, Local, MonoTime};
 use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::{Node, NodeConfig};
 
@@ -267,8 +267,21 @@ impl World {
         for peer in copy.linked {
             self.handle(slot, Input::Link(Link::Down(peer)));
         }
+        self.end_restored_requests(slot);
         self.start_subscribers(slot);
         self.handle(slot, Input::Elapsed);
+    }
+
+    /// Withdraws the load of the requests in a snapshot, whose connections have not survived.
+    fn end_restored_requests(&mut self, slot: usize) {
+        if self.service.is_none() {
+            return;
+        }
+
+        for worker in std::mem::take(&mut self.slots[slot].local_loads).into_keys() {
+            let load = Load::default();
+            self.handle(slot, Input::Local(Local::Load { worker, load }));
+        }
     }
 
     /// Suspends a running gateway for `for_ms`. Overlapping suspensions last until the latest one ends.

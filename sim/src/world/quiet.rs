@@ -14,12 +14,11 @@ use super::World;
 const PROPAGATION_MS: u64 = 1_500;
 /// The time a gateway needs to reconnect after changing its replica ID.
 const NEW_REPLICA_ID_MS: u64 = 5_000;
-/// The time limit for the quiet phase. Long enough for held operations from a fast clock to become valid.
-const QUIET_PHASE_MS_MAX: u64 = 180_000;
+/// The time within which a converged mesh must become quiet. Gateways report a tenant's usage until it has decayed,
+/// which can take ten minutes.
+const QUIET_PHASE_MS_MAX: u64 = 15 * 60_000;
 /// The delay before measuring, which lets outstanding protocol requests complete.
 const SETTLE_MS: u64 = 1_000;
-/// How many times background activity may restart the measurement.
-const MEASUREMENTS_MAX: u32 = 8;
 /// The allowed exchange rate, as a percentage of the nominal rate. Periods have 25% jitter.
 const EXCHANGES_PERCENT: u64 = 135;
 /// The maximum size of an exchange that reports no changes.
@@ -49,19 +48,16 @@ pub(super) struct Quiet {
     /// The activity fingerprint at the start of the interval.
     activity: Activity,
     pub(super) is_measuring: bool,
-    /// How many times the measurement was restarted.
-    measurements: u32,
 }
 
 impl World {
     /// Enters the quiet phase, starting with a settling interval.
     pub(super) fn start_quiet(&mut self) {
-        let measurements = self.quiet.map_or(0, |quiet| quiet.measurements);
-        self.restart_quiet(false, measurements);
+        self.restart_quiet(false);
     }
 
     /// Resets the traffic counters and starts a new settling or measuring interval.
-    fn restart_quiet(&mut self, is_measuring: bool, measurements: u32) {
+    fn restart_quiet(&mut self, is_measuring: bool) {
         for slot in &mut self.slots {
             slot.idle_traffic = (0, 0);
         }
@@ -73,7 +69,6 @@ impl World {
             equal_us: now_us,
             activity,
             is_measuring,
-            measurements,
         });
     }
 
@@ -81,12 +76,9 @@ impl World {
     /// how the gateways differ, and is empty if they agree.
     pub(super) fn check_quiet(&mut self, difference: &str) {
         let Some(mut quiet) = self.quiet else { return };
-        let converged_ms = self.plan.faults_ms + self.outcome.converged_ms.unwrap_or(0);
-        if self.now_us / 1_000 > converged_ms + QUIET_PHASE_MS_MAX {
-            return self.report_violation(
-                "I10",
-                format!("not settled after convergence: {difference}"),
-            );
+        if self.ms_since_convergence() > Some(QUIET_PHASE_MS_MAX) {
+            let message = "the mesh has converged, but does not become quiet".to_owned();
+            return self.report_violation("I10", message);
         }
 
         // Tolerate a difference for as long as an operation needs to propagate.
@@ -112,6 +104,12 @@ impl World {
         }
     }
 
+    /// Returns how long ago the replicas converged after the faults, or `None` if they have not.
+    pub(super) fn ms_since_convergence(&self) -> Option<u64> {
+        let converged_ms = self.plan.faults_ms + self.outcome.converged_ms?;
+        Some(self.now_us / 1_000 - converged_ms)
+    }
+
     /// Returns whether a frame that was sent before `before_us` is in transit between two healthy gateways.
     fn has_frame_from_before(&self, before_us: u64) -> bool {
         let healthy = || (0..self.slots.len()).filter(|index| self.is_healthy(*index));
@@ -122,16 +120,13 @@ impl World {
     /// background activity during the interval.
     fn end_interval(&mut self, quiet: Quiet) {
         let has_changed = self.activity() != quiet.activity || self.has_held_ops();
-        if has_changed && quiet.measurements < MEASUREMENTS_MAX {
-            self.restart_quiet(false, quiet.measurements + 1);
+        if has_changed {
+            self.restart_quiet(false);
         } else if !quiet.is_measuring {
-            self.restart_quiet(true, quiet.measurements);
+            self.restart_quiet(true);
         } else {
-            if has_changed {
-                self.increment_counter("never-quiet");
-            } else {
-                self.check_idle_traffic(quiet);
-            }
+            self.check_idle_traffic(quiet);
+            self.check_tenant_usage();
             self.check_all();
             self.is_done = true;
         }

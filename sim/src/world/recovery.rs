@@ -20,6 +20,9 @@ const SEGMENT_BYTES: u64 = 48;
 const RECORD_BYTES: u64 = 64;
 const BLOCK_BYTES: u64 = 8;
 
+/// How long a slow gateway keeps stalling after the mesh has converged.
+const STALLS_AFTER_CONVERGENCE_MS: u64 = 60_000;
+
 impl World {
     /// Ends the fault phase: heals the network, restores all workers and gateways, and applies the permanent defects.
     pub(super) fn start_recovery(&mut self) {
@@ -154,6 +157,11 @@ impl World {
         else {
             return;
         };
+
+        // Its peers take over its probes in each stall, so the mesh can only become quiet if the stalls end at last.
+        if self.ms_since_convergence() > Some(STALLS_AFTER_CONVERGENCE_MS) {
+            return;
+        }
 
         self.pause(node, for_ms);
         self.schedule_after(every_ms * 1_000, Event::Stall { broken });

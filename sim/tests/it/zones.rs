@@ -238,12 +238,7 @@ fn zoned_seeds_have_no_violation_and_reach_every_zone_check() {
     let report = swarm(900..930, 0, |_, _| {});
     assert!(report.failures.is_empty(), "{:?}", report.failures);
 
-    for counter in [
-        "request-remote",
-        "zone-cut-off",
-        "zone-idle",
-        "zone-owners-checked",
-    ] {
+    for counter in ["request-remote", "zone-cut-off", "zone-owners-checked"] {
         assert!(report.coverage_counters.contains_key(counter), "{counter}");
     }
 }

@@ -122,14 +122,6 @@ impl ConcurrencyLimit {
         matches!(self.slots, Slots::Stated(_))
     }
 
-    /// Returns the slots, if the engine or the settings state them.
-    pub(crate) const fn stated_slots(&self) -> Option<u32> {
-        match self.slots {
-            Slots::Stated(slots) => Some(slots),
-            Slots::Unknown | Slots::Assumed(_) | Slots::Learned(_) => None,
-        }
-    }
-
     /// Returns the slots, if they are stated or learned.
     pub(crate) const fn slots(&self) -> Option<u32> {
         match self.slots {
@@ -149,7 +141,7 @@ impl ConcurrencyLimit {
     /// Returns the limit, which is `u32::MAX` if there is none.
     pub(crate) fn get(&self) -> u32 {
         match self.slots() {
-            Some(slots) => slots.saturating_add((slots / 2).max(2)),
+            Some(slots) => concurrency_limit(slots),
             None => self.window.unwrap_or(u32::MAX),
         }
     }
@@ -325,6 +317,12 @@ impl DelayLimit {
     pub(crate) fn get(&self, now: Instant) -> Option<u32> {
         (now < self.active_until).then_some(self.limit)
     }
+}
+
+/// Returns how many requests the gateways may send to an engine with this many slots.
+#[must_use]
+pub fn concurrency_limit(slots: u32) -> u32 {
+    slots.saturating_add((slots / 2).max(2))
 }
 
 /// Returns about three quarters of a count.

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use self::announced::AnnouncedHashes;
 pub(crate) use self::capacity::{Capacity, Scrape, SlotClass, SlotQuery};
+pub use self::concurrency_limit::concurrency_limit;
 pub(crate) use self::decoding::Decoding;
 pub(crate) use self::external_load::Averages;
 use self::external_load::ExternalLoad;

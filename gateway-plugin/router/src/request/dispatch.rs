@@ -391,13 +391,6 @@ impl Dispatch {
         matches!(self.stage, Stage::Queued { .. })
     }
 
-    /// Returns whether the request is queued, and would take any eligible worker rather than wait for a particular one.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn awaits_any_worker(&self) -> bool {
-        matches!(&self.stage, Stage::Queued { handle, .. } if handle.awaits_any_worker())
-    }
-
     /// Returns whether the request is waiting for a cold start, to which the queue timeout does not apply.
     #[must_use]
     #[doc(hidden)]

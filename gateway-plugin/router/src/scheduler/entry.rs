@@ -11,7 +11,7 @@ use crate::scoring::{Attempt, Candidates, Moment};
 use crate::workers::{Needs, Tolerance, Worker, WorkerNo, eligibility};
 
 /// How long a queued request keeps its place after losing its last worker.
-pub(crate) const OUTAGE_GRACE: Duration = Duration::from_secs(10);
+pub const OUTAGE_GRACE: Duration = Duration::from_secs(10);
 /// The interval at which an entry checks that it still has a worker.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_crdt::change::Touched;
-use covey_mesh::input::Load;
+use covey_crdt::mutant;
 use tracing::debug;
 
 use super::reserve::Reserve;
@@ -76,8 +76,7 @@ pub(crate) fn measure(
 ) -> Measurement {
     let environment = schedulers.environment();
     let now = environment.clock.now();
-    let load = environment.link.mesh_load(worker);
-    let sent = load.requests;
+    let sent = environment.link.mesh_load(worker).requests;
 
     let fleet = environment.fleet.peek();
     if let Some(pool) = fleet.pool_of(worker) {
@@ -87,7 +86,9 @@ pub(crate) fn measure(
     }
 
     // An idle worker's measurement must not change, or it would cause gossip.
-    let is_busy = sent > 0 || report.requests.is_some_and(|requests| requests.all() > 0);
+    let is_busy = sent > 0
+        || report.requests.is_some_and(|requests| requests.all() > 0)
+        || mutant::is_active("idle-scrapes-gossiped");
     let mut measurement = Measurement {
         report: report.clone(),
         sent,
@@ -112,10 +113,9 @@ pub(crate) fn measure(
             worker.load.capacity.lock().competing(requests, sent)
         });
 
-        // By Little's law, this many requests start within the target queueing delay.
-        let within_target = (f64::from(competing) * pool.tuning.engine_wait_ms * 1e3
-            / micros(service_time) as f64) as u32;
-        measurement.tolerated = within_target.max(starts_in_next_step(worker, report, load));
+        let step_s = worker.learned.decoding.lock().token_s();
+        measurement.tolerated =
+            tolerated_queue(competing, service_time, step_s, pool.tuning.engine_wait_ms);
 
         let reserve = Reserve {
             pool,
@@ -126,26 +126,23 @@ pub(crate) fn measure(
     measurement
 }
 
-/// Returns how many waiting requests the engine's next step has slots, memory and a token budget for. They are no sign
-/// of congestion, even if the current step takes longer than the target queueing delay.
-fn starts_in_next_step(worker: &Worker, report: &Report, load: Load) -> u32 {
-    /// Half of the smallest default of vLLM's `--max-num-batched-tokens`. Running requests may need the rest.
-    const STEP_TOKENS: u64 = 1_024;
-    const FULL_CACHE_PPM: u32 = 900_000;
+/// Returns how many of a worker's `requests` may wait inside the engine: those that start within `target_ms`, or within
+/// one step if that takes longer. Any request has to wait for the current step to end, so that is no sign of congestion.
+fn tolerated_queue(
+    requests: u32,
+    service_time: Duration,
+    step_s: Option<f64>,
+    target_ms: f64,
+) -> u32 {
+    // By Little's law, this many requests start within a given time.
+    let starts_within = |ms: f64| f64::from(requests) * ms * 1e3 / micros(service_time) as f64;
 
-    // A guess at the slots would let a full engine's queue grow.
-    let slots = worker.load.capacity.lock().limit.stated_slots();
-    let Some((slots, requests)) = slots.zip(report.requests) else {
-        return 0;
-    };
-    if report.kv_usage_ppm >= Some(FULL_CACHE_PPM) {
-        return 0;
+    let step_ms = 1e3 * step_s.unwrap_or(0.0);
+    if step_ms > target_ms {
+        starts_within(step_ms).ceil() as u32
+    } else {
+        starts_within(target_ms) as u32
     }
-
-    let free_slots = slots.saturating_sub(requests.running);
-    let mean_prompt_tokens = load.pinned_tokens / u64::from(load.requests.max(1));
-    let prompts = STEP_TOKENS.checked_div(mean_prompt_tokens).unwrap_or(0);
-    free_slots.min(prompts as u32)
 }
 
 /// Applies a measurement from any gateway.

@@ -58,7 +58,7 @@ pub(crate) use self::admission::Limits;
 use self::admission::{Admission, AdmissionState, NotStarted};
 use self::context::Context;
 use self::entry::Entry;
-pub(crate) use self::entry::OUTAGE_GRACE;
+pub use self::entry::OUTAGE_GRACE;
 pub(crate) use self::environment::Environment;
 pub(crate) use self::grant::{Grant, Reservation};
 use self::hold::Hold;

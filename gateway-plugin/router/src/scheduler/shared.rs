@@ -271,13 +271,6 @@ impl QueueHandle {
         }
     }
 
-    /// Returns whether the request is still queued, and not for one particular worker.
-    pub(crate) fn awaits_any_worker(&self) -> bool {
-        let scheduler = self.scheduler.lock();
-        let entry = self.id.and_then(|id| scheduler.entries.get(&id));
-        entry.is_some_and(|entry| entry.hold.target.worker.is_none())
-    }
-
     /// Returns the request's status, and wakes `waker` when it changes. Do not call this again after the verdict.
     pub(crate) fn poll(&mut self, waker: &Waker) -> QueueStatus {
         let id = self.id.expect("a verdict should be collected once");

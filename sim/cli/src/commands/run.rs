@@ -288,7 +288,6 @@ fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
         }
     } else if scenario.is_checked() {
         document["violations"] = violations_json(comparison).into();
-        document["check_activity"] = json!(comparison.check_activity());
     }
     document
 }

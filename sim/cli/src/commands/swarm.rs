@@ -14,18 +14,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use covey_simulator::check::activity::CheckActivity;
 use covey_simulator::check::mutant_search::{HEADER, MutantSearch, search_all};
 use covey_simulator::check::swarm::{
     Batch, DETERMINISM_CHECK_INTERVAL, Report, run_traced, swarm_by,
 };
-use covey_simulator::compare::{Method, RandomComparison, random_scenario};
+use covey_simulator::compare::{RandomScenario, Twin};
 use covey_simulator::scenario::file::quantity::duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::units::parse_seeds;
-use super::{exit_code, find_mutants, print, print_json, workload_swarm};
+use super::{exit_code, find_mutants, print, print_json, with_mutant, workload_swarm};
 
 /// The maximum number of failed seeds that the summary describes.
 const FAILURES_SHOWN_MAX: usize = 10;
@@ -52,12 +51,12 @@ pub struct SwarmArgs {
     /// List how often each rare situation occurred, and fail if one never did; needs several hundred seeds or more
     #[arg(long, conflicts_with_all = ["mutant", "workloads"])]
     check_coverage: bool,
-    /// Inject a known bug (or `all`, one at a time) and print a seed that detects it; needs a build with
-    /// `--features mutants`
+    /// Inject a known bug (or `all`, one at a time) and print a seed that detects it, or run --workloads with it; needs
+    /// a build with `--features mutants`
     #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
-    /// Generate random fleets and traffic instead of faults, and compare Covey with baselines [default seeds: 0..20]
-    #[arg(long, conflicts_with = "mutant")]
+    /// Generate random fleets and traffic, and compare what the clients get with twin runs [default seeds: 0..20]
+    #[arg(long)]
     workloads: bool,
     /// With --workloads, the folder for saving scenarios in which Covey loses
     #[arg(
@@ -67,16 +66,18 @@ pub struct SwarmArgs {
         requires = "workloads"
     )]
     save: PathBuf,
-    /// With --workloads, the comma-separated methods to compare Covey with; throughput is shown relative to the first
-    /// [default: no-admission, round-robin, least-load, hash, stick-table, covey-events]
+    /// With --workloads, the comma-separated twins to compare Covey with: one-gateway, no-fault, chance, or a routing
+    /// method [default: one-gateway, least-connections, no-fault]
     #[arg(
         long,
-        value_name = "METHODS",
+        value_name = "TWINS",
         value_delimiter = ',',
-        hide_possible_values = true,
         requires = "workloads"
     )]
-    compare: Option<Vec<Method>>,
+    compare: Option<Vec<Twin>>,
+    /// With --workloads, run the twins of this scenario file instead of seeds
+    #[arg(long, value_name = "FILE", requires = "workloads", conflicts_with_all = ["seeds", "print_scenario"])]
+    scenario: Option<PathBuf>,
     /// With --workloads, print this seed's scenario file instead of running seeds
     #[arg(long, value_name = "SEED", requires = "workloads", conflicts_with_all = ["seeds", "json"])]
     print_scenario: Option<u64>,
@@ -90,7 +91,6 @@ struct SwarmJson<'a> {
     events_per_second_per_core: u64,
     ops_per_seed_median: u64,
     convergence_ms: BTreeMap<String, u64>,
-    check_activity: CheckActivity,
     counters_missing: Vec<&'a str>,
     mutants: &'a [MutantSearch],
 }
@@ -108,17 +108,18 @@ struct FailureJson<'a> {
 /// Fails if the requested mutant is not in this build, or if `--workloads` cannot save a scenario.
 pub fn swarm(args: &SwarmArgs) -> Result<ExitCode> {
     if args.workloads {
-        let methods = args
-            .compare
-            .as_deref()
-            .unwrap_or(&RandomComparison::DEFAULT_METHODS);
+        let twins = args.compare.as_deref().unwrap_or(&Twin::DEFAULTS);
+        let mutant = args.mutant.as_deref();
+        if let Some(file) = &args.scenario {
+            return with_mutant(mutant, || workload_swarm::run_file(file, twins, args.json));
+        }
         if let Some(seed) = args.print_scenario {
-            print(&random_scenario(seed, methods)?);
+            print(&RandomScenario::from_seed(seed)?.toml);
             return Ok(ExitCode::SUCCESS);
         }
 
         let seeds = args.seeds.clone().unwrap_or(DEFAULT_WORKLOAD_SEEDS);
-        return workload_swarm::run(&batch(args, seeds), methods, &args.save, args.json);
+        return workload_swarm::run(&batch(args, seeds), twins, mutant, &args.save, args.json);
     }
 
     let searches = search_mutants(args)?;
@@ -202,7 +203,7 @@ fn run_with_progress(args: &SwarmArgs, seeds: Range<u64>) -> Report {
     report
 }
 
-/// Formats the totals, the activity of the queue checks and the convergence times, followed by any failures.
+/// Formats the totals and the convergence times, followed by any failures.
 fn summarize(report: &Report, requested_seeds: u64) -> String {
     let mut text = format!(
         "{} seeds, {} failed; {} ran twice to check determinism\n",
@@ -218,7 +219,6 @@ fn summarize(report: &Report, requested_seeds: u64) -> String {
         );
     }
 
-    let _ = writeln!(text, "{}", report.activity);
     let _ = writeln!(text, "{}", report.convergence);
     if report.seeds >= SIGNIFICANT_SEEDS {
         for exceeded in report.convergence.exceeded() {
@@ -303,7 +303,6 @@ fn to_json<'a>(
         events_per_second_per_core: report.events_per_cpu_s() as u64,
         ops_per_seed_median: report.ops_per_seed_median(),
         convergence_ms: report.convergence.summary_ms(),
-        check_activity: report.activity,
         counters_missing: missing_counters.to_vec(),
         mutants,
     }

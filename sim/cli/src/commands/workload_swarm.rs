@@ -1,8 +1,7 @@
-//! `covey-sim swarm --workloads` searches for traffic on which a baseline does better than Covey.
+//! `covey-sim swarm --workloads` searches for scenarios in which Covey's clients fare worse than those of a twin run.
 //!
-//! Each seed generates a fleet and a workload, and a [`RandomComparison`] holds every method's results. A *loss*
-//! is a comparison in which Covey does clearly worse. The command also checks invariant I13: using KV
-//! events must not lower the mean cache hit rate by more than 1%.
+//! A *loss* is a [`TwinRun`] in which Covey does clearly worse. If the twins include KV events, the command also checks
+//! invariant I13: using them must not lower the mean cache hit rate by more than 1%.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,27 +10,41 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use covey_simulator::check::swarm::Batch;
-use covey_simulator::compare::{Method, RandomComparison, compare_random_scenario};
+use covey_simulator::compare::{Gap, RandomScenario, Twin, TwinRun};
+use covey_simulator::scenario::file::{Description, Overrides};
 use rayon::prelude::*;
+use serde::Serialize;
 
-use super::{exit_code, print, print_json};
+use super::{exit_code, print, print_json, with_mutant};
 
 /// I13 is about a mean, so it is only enforced for at least this many seeds.
 const SIGNIFICANT_SEEDS: usize = 20;
-/// How many seeds the summary lists as the worst for throughput, and for tail latency.
+/// How many losses the summary lists.
 const WORST_SEEDS: usize = 3;
+
+/// The twin runs of one seed.
+#[derive(Serialize)]
+struct SeedResults {
+    #[serde(flatten)]
+    drawn: RandomScenario,
+    twins: Vec<TwinRun>,
+}
+
+impl SeedResults {
+    fn worst_loss(&self) -> Option<&Gap> {
+        let losses = self.twins.iter().filter_map(TwinRun::loss);
+        losses.max_by(|left, right| left.by_severity(right))
+    }
+}
 
 /// Runs the seeds in parallel, and saves each loss in `folder`. The exit code is 1 if Covey loses or I13 is violated.
 pub(super) fn run(
     batch: &Batch,
-    methods: &[Method],
+    twins: &[Twin],
+    mutant: Option<&str>,
     folder: &Path,
     is_json: bool,
 ) -> Result<ExitCode> {
-    if methods.iter().all(|method| *method == Method::Covey) {
-        bail!("--compare names only covey itself; add another method, such as no-admission");
-    }
-
     let threads = rayon::ThreadPoolBuilder::new()
         .num_threads(batch.jobs)
         .build()
@@ -41,50 +54,71 @@ pub(super) fn run(
         .clone()
         .take_while(|_| batch.until.is_none_or(|deadline| Instant::now() < deadline));
 
-    let mut comparisons = threads.install(|| {
+    let mut results = threads.install(|| {
         seeds
             .par_bridge()
-            .map(|seed| run_seed(seed, methods, folder, is_json))
+            .map(|seed| with_mutant(mutant, || run_seed(seed, twins, folder, is_json)))
             .collect::<Result<Vec<_>>>()
     })?;
-    comparisons.sort_by_key(|comparison| comparison.seed);
+    results.sort_by_key(|results| results.drawn.seed);
 
-    let losses = comparisons
-        .iter()
-        .filter_map(RandomComparison::loss)
-        .count();
+    let events_ratio = TwinRun::events_ratio(results.iter().flat_map(|results| &results.twins));
     if is_json {
-        print_json(&comparisons);
+        print_json(&results);
     } else {
-        print(&summarize(&comparisons, losses));
+        print(&summarize(&results, events_ratio.map(|(ratio, _)| ratio)));
     }
 
-    let upholds_i13 =
-        RandomComparison::events_ratio(&comparisons).is_none_or(|(_, is_upheld)| is_upheld);
-    let passed = losses == 0 && (upholds_i13 || comparisons.len() < SIGNIFICANT_SEEDS);
-    Ok(exit_code(passed))
+    let has_lost = results.iter().any(|results| results.worst_loss().is_some());
+    let upholds_i13 = events_ratio.is_none_or(|(_, is_upheld)| is_upheld);
+    Ok(exit_code(
+        !has_lost && (upholds_i13 || results.len() < SIGNIFICANT_SEEDS),
+    ))
+}
+
+/// Runs the twins of a scenario file. The exit code is 1 if Covey loses.
+pub(super) fn run_file(file: &Path, twins: &[Twin], is_json: bool) -> Result<ExitCode> {
+    let scenario = Description::read(file, Overrides::default())?.scenario()?;
+    let twin_runs = TwinRun::all(&scenario, twins)?;
+    if twin_runs.is_empty() {
+        bail!(
+            "{} has nothing to compare: every twin needs clients, one-gateway needs several gateways without zones, and no-fault needs a fault",
+            file.display()
+        );
+    }
+
+    if is_json {
+        print_json(&twin_runs);
+    } else {
+        print(&describe(&twin_runs));
+    }
+    Ok(exit_code(twin_runs.iter().all(|run| run.loss().is_none())))
 }
 
 /// Runs one seed and prints its outcome. If Covey loses, the scenario is saved in `folder`.
-fn run_seed(
-    seed: u64,
-    methods: &[Method],
-    folder: &Path,
-    is_json: bool,
-) -> Result<RandomComparison> {
-    let comparison = compare_random_scenario(seed, methods).with_context(|| {
-        format!("cannot run seed {seed}; see its scenario with --print-scenario {seed}")
-    })?;
+fn run_seed(seed: u64, twins: &[Twin], folder: &Path, is_json: bool) -> Result<SeedResults> {
+    let context =
+        || format!("cannot run seed {seed}; see its scenario with --print-scenario {seed}");
+    let drawn = RandomScenario::from_seed(seed).with_context(context)?;
+    let twins = TwinRun::all(&drawn.scenario(), twins).with_context(context)?;
+    let results = SeedResults { drawn, twins };
 
-    let mut text = describe(&comparison) + "\n";
-    if let Some(loss) = comparison.loss() {
-        let file = save_loss(&comparison, &loss, folder)?;
+    let load = results
+        .drawn
+        .load
+        .map(|load| format!("{:.0} % load", load * 100.0));
+    let mut features: Vec<&str> = load.as_deref().into_iter().collect();
+    features.extend(&results.drawn.features);
+    let mut text = format!("seed {seed} ({})\n", features.join(", "));
+    text += &describe(&results.twins);
+
+    if let Some(loss) = results.worst_loss() {
+        let file = save_loss(&results.drawn, loss, folder)?;
         let _ = writeln!(
             text,
-            "  LOSS: {loss}\n  repeat: covey-sim run {} --set seed={} --set seeds={}",
+            "  repeat: covey-sim swarm --workloads --scenario {} --compare {}",
             file.display(),
-            seed + 1,
-            RandomComparison::RERUNS
+            loss.twin
         );
     }
 
@@ -94,99 +128,52 @@ fn run_seed(
     } else {
         print(&text);
     }
-    Ok(comparison)
+    Ok(results)
 }
 
-/// Describes a seed's scenario, and compares Covey with the first baseline, in one line.
-fn describe(comparison: &RandomComparison) -> String {
-    let mut line = format!(
-        "seed {} ({:.0} % load",
-        comparison.seed,
-        comparison.load * 100.0
-    );
-    for feature in &comparison.features {
-        let _ = write!(line, ", {feature}");
-    }
-    line += ")";
-
-    let standings = comparison.standings();
-    if let Some((method, baseline)) = standings.baselines.first() {
-        let _ = match standings.throughput_ratio() {
-            Some(ratio) => write!(line, ": throughput {ratio:.3}x {method}"),
-            None => write!(line, ": no throughput with {method}"),
+/// Gives one line to each twin, with the measure in which Covey did worst.
+fn describe(twin_runs: &[TwinRun]) -> String {
+    let mut text = String::new();
+    for run in twin_runs {
+        let Some(gap) = run.gaps.first() else {
+            continue;
         };
-        let _ = write!(
-            line,
-            ", tasks {:.0} vs {:.0}, goodput {:.0} % vs {:.0} %",
-            standings.covey.tasks_finished,
-            baseline.tasks_finished,
-            standings.covey.goodput_ratio.unwrap_or_default() * 100.0,
-            baseline.goodput_ratio.unwrap_or_default() * 100.0
-        );
-    }
 
-    if let Some(tail) = comparison.tail_latency() {
-        let _ = write!(
-            line,
-            ", p99 TTFT {:.2} s vs {:.2} s with {}",
-            tail.covey_s, tail.baseline_s, tail.baseline
-        );
+        let verdict = if gap.is_loss() { "LOSS" } else { "ok" };
+        let _ = write!(text, "  {verdict:<4}  {gap}");
+        if run.is_rerun {
+            let _ = write!(text, " (mean of {} reruns)", TwinRun::RERUNS);
+        }
+        text.push('\n');
     }
-
-    if comparison.reruns.is_some() {
-        let _ = write!(line, " (mean of {} reruns)", RandomComparison::RERUNS);
-    }
-    line
+    text
 }
 
-/// Formats the totals, the effect of KV events, and the worst seeds for throughput and for tail latency.
-fn summarize(comparisons: &[RandomComparison], losses: usize) -> String {
-    let mut text = format!("{} seeds, {losses} lost.\n", comparisons.len());
-    if let Some((ratio, _)) = RandomComparison::events_ratio(comparisons) {
+/// Formats the totals, the effect of KV events, and the worst losses.
+fn summarize(results: &[SeedResults], events_ratio: Option<f64>) -> String {
+    let mut losses: Vec<_> = results
+        .iter()
+        .filter_map(|results| Some((results.drawn.seed, results.worst_loss()?)))
+        .collect();
+    losses.sort_by(|(_, left), (_, right)| right.by_severity(left));
+
+    let mut text = format!("{} seeds, {} lost.\n", results.len(), losses.len());
+    for (seed, loss) in losses.iter().take(WORST_SEEDS) {
+        let _ = writeln!(text, "  seed {seed}: {loss}");
+    }
+    if let Some(ratio) = events_ratio {
         let _ = writeln!(
             text,
             "With KV events, the mean cache hit rate is {ratio:.3} times as high (I13: at least 0.99)."
         );
     }
-
-    text += &list_worst("Lowest relative throughput", comparisons, |comparison| {
-        comparison.standings().throughput_ratio()
-    });
-    text += &list_worst(
-        "Highest relative p99 TTFT below capacity",
-        comparisons,
-        |comparison| Some(-comparison.tail_latency()?.share_of_limit()),
-    );
     text
 }
 
-/// Lists the seeds with the lowest `score` under a heading. Seeds without a score are left out.
-fn list_worst(
-    heading: &str,
-    comparisons: &[RandomComparison],
-    score: impl Fn(&RandomComparison) -> Option<f64>,
-) -> String {
-    let mut ranked: Vec<_> = comparisons
-        .iter()
-        .filter_map(|comparison| Some((score(comparison)?, comparison)))
-        .collect();
-    ranked.sort_by(|(left, _), (right, _)| left.total_cmp(right));
-
-    if ranked.is_empty() {
-        return String::new();
-    }
-
-    let mut text = format!("{heading}:\n");
-    for (_, comparison) in ranked.iter().take(WORST_SEEDS) {
-        let _ = writeln!(text, "  {}", describe(comparison));
-    }
-    text
-}
-
-/// Writes the comparison's scenario file, with the loss described in a comment, and returns its path.
-fn save_loss(comparison: &RandomComparison, loss: &str, folder: &Path) -> Result<PathBuf> {
-    let file = folder.join(format!("workload-{}.toml", comparison.seed));
-    let toml = format!("# Covey had {loss}.\n{}", comparison.scenario);
+/// Writes a scenario file, with the loss described in a comment, and returns its path.
+fn save_loss(drawn: &RandomScenario, loss: &Gap, folder: &Path) -> Result<PathBuf> {
+    let file = folder.join(format!("workload-{}.toml", drawn.seed));
+    let toml = format!("# Covey had {loss}.\n{}", drawn.toml);
 
     if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&file, toml)) {
         bail!(

@@ -29,12 +29,6 @@ pub(super) fn describe_checks(scenario: &Scenario, comparison: &Comparison) -> O
     Some(sentence + ".")
 }
 
-/// Says for what part of the time the queueing checks were active, or returns `None` if no checked request waited.
-pub(super) fn describe_activity(comparison: &Comparison) -> Option<String> {
-    let activity = comparison.check_activity();
-    (activity.waiting_us > 0).then(|| activity.to_string())
-}
-
 /// Returns a run's totals, and the hashes with which users can confirm that two runs were identical.
 pub(crate) fn describe_trace(checks: &CheckResults) -> String {
     format!(

@@ -10,7 +10,7 @@ use covey_simulator::scenario::file::{Scenario, describe_verdicts, to_file_secon
 use covey_simulator::world::WireBytes;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::checks::{describe_activity, describe_checks, describe_trace};
+use super::checks::{describe_checks, describe_trace};
 use super::format::{byte_rate, count, or_dash, percent, time};
 use super::table::{METRICS, Metric, Row, Table, metrics_row};
 use super::{Report, autoscaling, mesh, mesh_charts, scenario, tasks, zones};
@@ -45,7 +45,6 @@ pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) ->
     report
         .conclusion
         .extend(describe_checks(scenario, comparison));
-    report.conclusion.extend(describe_activity(comparison));
     report.conclusion.extend(describe_verdicts(
         &scenario.expectations,
         &comparison.expectations,

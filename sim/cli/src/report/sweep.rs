@@ -9,7 +9,7 @@ use covey_simulator::scenario::file::{Scenario, Setting, describe_verdicts};
 use covey_simulator::world::WireBytes;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::checks::{describe_activity, describe_checks};
+use super::checks::describe_checks;
 use super::format::{byte_rate, delay, or_dash, percent, time};
 use super::table::{METRICS, Metric, Table};
 use super::tasks::{self, LATENCY_METRICS, TASK_METRICS};
@@ -48,13 +48,13 @@ pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
             .methods
             .iter()
             .filter_map(|method| mesh::describe_divergence(scenario, method));
-        let sentences = divergences
-            .chain(describe_checks(scenario, results))
-            .chain(describe_activity(results))
-            .chain(describe_verdicts(
-                &scenario.expectations,
-                &results.expectations,
-            ));
+        let sentences =
+            divergences
+                .chain(describe_checks(scenario, results))
+                .chain(describe_verdicts(
+                    &scenario.expectations,
+                    &results.expectations,
+                ));
         for sentence in sentences {
             report
                 .conclusion

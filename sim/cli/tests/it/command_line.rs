@@ -159,7 +159,6 @@ fn the_json_of_a_batch_has_the_documented_fields() {
         "events_per_second_per_core",
         "ops_per_seed_median",
         "convergence_ms",
-        "check_activity",
         "counters_missing",
         "mutants",
     ];

@@ -67,14 +67,9 @@ fn checks_only_add_their_verdict_to_reports_and_sweeps() {
         let (_, unchecked) = run(&text, &[setting]);
         let (code, checked) = run(&format!("{text}check = true"), &[setting, &report]);
 
-        // The sentence about the queue checks can span several lines.
-        let mut is_in_sentence = false;
-        let (verdicts, rest): (Vec<_>, Vec<_>) = checked.lines().partition(|line| {
-            is_in_sentence |= line.contains("Queue checks:");
-            let is_verdict = is_in_sentence || line.ends_with("All invariants held.");
-            is_in_sentence &= !line.ends_with('.');
-            is_verdict
-        });
+        let (verdicts, rest): (Vec<_>, Vec<_>) = checked
+            .lines()
+            .partition(|line| line.ends_with("All invariants held."));
 
         assert!(code == Some(0) && !verdicts.is_empty(), "{checked}");
         assert_eq!(rest, unchecked.lines().collect::<Vec<_>>());

@@ -1,8 +1,7 @@
 //! I21: the operator decides where prompts go, and local work stays local.
 //!
 //! A request reaches only workers that its gateway lists, and its prefill and decode workers share a zone. In a settled
-//! mesh, a new conversation does not leave a zone whose workers are idle, and a worker's own zone probes it and
-//! subscribes to its KV events.
+//! mesh, a worker's own zone probes it and subscribes to its KV events.
 
 use super::Violation;
 
@@ -15,8 +14,6 @@ pub(crate) struct Attempt {
     pub(crate) is_unlisted: bool,
     /// Whether the attempt is a prefill for a decode worker in another zone.
     pub(crate) is_split_across_zones: bool,
-    /// Whether the attempt takes a new conversation out of a zone whose workers are all idle.
-    pub(crate) leaves_idle_zone: bool,
 }
 
 impl Attempt {
@@ -26,8 +23,6 @@ impl Attempt {
             "which it does not list"
         } else if self.is_split_across_zones {
             "to prefill for a decode worker in another zone"
-        } else if self.leaves_idle_zone {
-            "although it starts a conversation and the workers in the gateway's zone are idle"
         } else {
             return None;
         };

@@ -1,23 +1,19 @@
 //! The invariant checkers. Each file is named after the number of the invariant that it checks.
 //!
-//! A checker inspects a snapshot and returns the violations that it finds. Its unit tests corrupt a correct snapshot to
-//! show that the checker notices.
+//! A checker inspects a snapshot and returns the violations that it finds. Unit tests that corrupt a correct snapshot, or
+//! [mutants](crate::check::mutant), show that the checker notices.
 
 #[cfg(test)]
 mod fixture;
 mod i11_requests;
 mod i12_status;
 mod i12_summaries;
+pub(crate) mod i14_service;
 mod i14_shares;
-pub(crate) mod i16_cache_room;
-pub(crate) mod i16_fair_shares;
 pub(crate) mod i16_limits;
-pub(crate) mod i16_probes;
-pub(crate) mod i16_queues;
 pub(crate) mod i16_restarts;
-pub(crate) mod i17_estimates;
 pub(crate) mod i18_reservations;
-pub(crate) mod i19_local_faults;
+pub(crate) mod i19_agreement;
 mod i1_equal_vectors_equal_state;
 mod i20_rejections;
 pub(crate) mod i21_zones;

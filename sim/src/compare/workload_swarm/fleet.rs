@@ -35,8 +35,9 @@ impl RandomFleet {
     /// Draws a fleet in which every cache can hold at least two of the longest conversations.
     pub(super) fn draw(random: &mut Random, traffic: &RandomTraffic) -> Self {
         let gateways = match random.below(10) {
-            0 => random.between(3, 8),
-            1 | 2 => 2,
+            0 => random.between(4, 8),
+            1..=3 => 3,
+            4..=6 => 2,
             _ => 1,
         };
         let workers = if random.chance(0.2) {

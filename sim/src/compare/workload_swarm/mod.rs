@@ -1,105 +1,107 @@
-//! Randomized performance testing: generates a fleet and a workload from a seed, and checks whether a *baseline* beats
-//! Covey with admission control. The default baselines are Covey without it, and the simple load balancing methods.
+//! Twin runs, which judge what no exact invariant can, and the workload search, which draws their scenarios from seeds.
 //!
-//! Each seed is rendered as a scenario file, so any loss can be saved and reproduced. A single run is noisy, so a loss
-//! only counts if it persists in the mean of several reruns with other traffic.
+//! Covey *loses* if its clients fare clearly worse than those of a [`Twin`]. A single run is noisy, so a loss only
+//! counts if it persists in the mean of several reruns with other traffic. Each seed is rendered as a scenario file, so
+//! any loss can be saved and reproduced.
 //!
 //! The results also test invariant I13: enabling KV events must not lower the cache hit rate by more than 1 %.
 
 mod fleet;
-mod standings;
+mod gap;
 mod template;
 mod traffic;
+mod twin;
 
 use std::ops::RangeInclusive;
 use std::path::Path;
 
 use serde::Serialize;
 
-use super::{Method, Period, RunError, measure};
-use crate::scenario::file::{FileError, Overrides, Scenario};
+use super::{Method, Period, Results, RunError, measure};
+use crate::scenario::Plan;
+use crate::scenario::file::{Overrides, Scenario, to_toml};
 use template::ScenarioTemplate;
 
-pub use standings::{Standings, TailLatency};
+pub use gap::{Gap, Measure};
+pub use twin::Twin;
 
 /// The fraction of the cache hit rate that must remain with KV events, averaged over all seeds (I13).
 const EVENTS_RATIO_MIN: f64 = 0.99;
 
-/// The results of Covey and the baselines in one random scenario.
+/// The results of Covey and one of its twins.
 #[derive(Clone, Debug, Serialize)]
-pub struct RandomComparison {
-    /// The seed that generated the scenario.
-    pub seed: u64,
-    /// The load, relative to the load at which the conversations just fit into the caches or the slots.
-    pub load: f64,
-    /// What distinguishes the scenario, such as "open loop" or "side calls".
-    pub features: Vec<&'static str>,
-    /// The scenario as TOML.
-    pub scenario: String,
-    /// The results with the scenario's own traffic seed.
-    #[serde(flatten)]
-    pub first_run: Standings,
-    /// The mean results with other traffic seeds, if Covey lost the first run.
-    pub reruns: Option<Standings>,
-    /// Covey's results with KV events, if that method was compared.
-    pub covey_events: Option<Period>,
+pub struct TwinRun {
+    /// How the twin run differs.
+    pub twin: Twin,
+    /// The results of Covey's clients.
+    pub covey: Period,
+    /// The results of the twin's clients.
+    pub other: Period,
+    /// Whether Covey lost with the scenario's own seed, so that these results are the means of the reruns.
+    pub is_rerun: bool,
+    /// Everything that was compared, starting with the measure in which Covey did worst.
+    pub gaps: Vec<Gap>,
 }
 
-/// Why a random scenario could not be run. Both cases are bugs in Covey or in the simulator.
-#[derive(Debug, thiserror::Error)]
-pub enum RandomComparisonError {
-    /// The generated scenario is invalid.
-    #[error(transparent)]
-    Scenario(#[from] FileError),
-    /// A run violated an invariant.
-    #[error(transparent)]
-    Run(#[from] RunError),
-}
-
-impl RandomComparison {
-    /// The methods that Covey is compared with by default.
-    pub const DEFAULT_METHODS: [Method; 6] = [
-        Method::NoAdmission,
-        Method::RoundRobin,
-        Method::LeastLoad,
-        Method::Hash,
-        Method::StickTable,
-        Method::CoveyEvents,
-    ];
-    /// The number of reruns that decide a suspected loss. They use the traffic seeds that follow the scenario's own.
+impl TwinRun {
+    /// The number of reruns that decide a suspected loss. They use the seeds that follow the scenario's own.
     pub const RERUNS: u64 = 5;
 
-    /// Returns the results that count: the mean of the reruns if there were any, and otherwise the first run.
-    #[must_use]
-    pub fn standings(&self) -> &Standings {
-        self.reruns.as_ref().unwrap_or(&self.first_run)
+    /// Runs a scenario with each of the `twins` that it has, and reruns those to which Covey loses.
+    ///
+    /// # Errors
+    /// Fails if a run violates an invariant.
+    pub fn all(scenario: &Scenario, twins: &[Twin]) -> Result<Vec<Self>, RunError> {
+        let mut runs = Runs::default();
+        let mut twin_runs = Vec::new();
+
+        for &twin in twins {
+            let Some(pair) = twin.pair(scenario) else {
+                continue;
+            };
+
+            let mut twin_run = Self::new(twin, &pair, 0..=0, &mut runs)?;
+            if twin_run.loss().is_some() {
+                twin_run = Self::new(twin, &pair, 1..=Self::RERUNS, &mut runs)?;
+            }
+            twin_runs.push(twin_run);
+        }
+        Ok(twin_runs)
     }
 
-    /// Describes how Covey lost, or returns `None` if it did not.
-    #[must_use]
-    pub fn loss(&self) -> Option<String> {
-        self.standings().loss(self.load)
+    fn new(
+        twin: Twin,
+        [scenario, twin_scenario]: &[Scenario; 2],
+        seed_indices: RangeInclusive<u64>,
+        runs: &mut Runs,
+    ) -> Result<Self, RunError> {
+        let is_rerun = *seed_indices.start() > 0;
+        let covey = runs.mean(scenario, seed_indices.clone())?;
+        let other = runs.mean(twin_scenario, seed_indices)?;
+
+        Ok(Self {
+            twin,
+            covey: covey.whole,
+            other: other.whole,
+            is_rerun,
+            gaps: Gap::all(scenario, twin, [&covey, &other]),
+        })
     }
 
-    /// Compares Covey's p99 TTFT with the best baseline's, or returns `None` if the fleet is overloaded.
+    /// Returns the measure in which Covey lost most clearly, or `None` if it did not lose.
     #[must_use]
-    pub fn tail_latency(&self) -> Option<TailLatency> {
-        self.standings().tail_latency(self.load)
+    pub fn loss(&self) -> Option<&Gap> {
+        self.gaps.first().filter(|gap| gap.is_loss())
     }
 
     /// Returns the ratio between the mean cache hit rates with and without KV events, and whether it is high enough to
     /// satisfy I13. Returns `None` if KV events were not compared, or nothing was cached.
-    #[must_use]
-    pub fn events_ratio(comparisons: &[Self]) -> Option<(f64, bool)> {
+    pub fn events_ratio<'a>(twin_runs: impl Iterator<Item = &'a Self>) -> Option<(f64, bool)> {
         let mut with_events = 0.0;
         let mut without_events = 0.0;
-        for comparison in comparisons {
-            with_events += comparison.covey_events?.cache_hit_rate.unwrap_or_default();
-            without_events += comparison
-                .first_run
-                .covey
-                .cache_hit_rate
-                .unwrap_or_default();
+        for run in twin_runs.filter(|run| run.twin == Twin::Method(Method::CoveyEvents)) {
+            with_events += run.other.cache_hit_rate.unwrap_or_default();
+            without_events += run.covey.cache_hit_rate.unwrap_or_default();
         }
 
         let ratio = super::statistics::ratio(with_events, without_events)?;
@@ -107,108 +109,99 @@ impl RandomComparison {
     }
 }
 
-/// Returns a seed's scenario as TOML, which compares Covey with `methods`.
-///
-/// # Errors
-/// Fails only because of a bug in the simulator.
-pub fn random_scenario(seed: u64, methods: &[Method]) -> Result<String, RandomComparisonError> {
-    render(&ScenarioTemplate::from_seed(seed), methods)
-}
+/// The results so far. Covey's own run is often the same for several twins.
+#[derive(Default)]
+struct Runs(Vec<(Scenario, Results)>);
 
-/// Generates a scenario from a seed, and runs it with Covey and each of `methods`. Reruns it if Covey loses.
-///
-/// # Errors
-/// Fails only because of a bug in Covey or in the simulator.
-pub fn compare_random_scenario(
-    seed: u64,
-    methods: &[Method],
-) -> Result<RandomComparison, RandomComparisonError> {
-    let template = ScenarioTemplate::from_seed(seed);
-    let text = render(&template, methods)?;
-    let scenario = parse(&text)?;
-
-    let mut baselines = scenario.methods.clone();
-    baselines.retain(|method| !matches!(method, Method::Covey | Method::CoveyEvents));
-    let first_run = run_standings(&scenario, &baselines, 0..=0)?;
-
-    let mut reruns = None;
-    if first_run.loss(template.load).is_some() {
-        let contenders = first_run.contenders(template.load);
-        reruns = Some(run_standings(
-            &scenario,
-            &contenders,
-            1..=RandomComparison::RERUNS,
-        )?);
+impl Runs {
+    /// Returns a scenario's mean results over some seeds.
+    fn mean(
+        &mut self,
+        scenario: &Scenario,
+        seed_indices: RangeInclusive<u64>,
+    ) -> Result<Results, RunError> {
+        let mut all_results = Vec::new();
+        for index in seed_indices {
+            let mut scenario = scenario.clone();
+            scenario.plan.seed = scenario.plan.seed.wrapping_add(index);
+            all_results.push(self.results(scenario)?);
+        }
+        Ok(Results::mean(&all_results.iter().collect::<Vec<_>>()))
     }
 
-    let mut covey_events = None;
-    if methods.contains(&Method::CoveyEvents) {
-        covey_events = Some(run(&scenario, Method::CoveyEvents, 0..=0)?);
-    }
+    fn results(&mut self, scenario: Scenario) -> Result<Results, RunError> {
+        if let Some((_, results)) = self.0.iter().find(|(known, _)| *known == scenario) {
+            return Ok(results.clone());
+        }
 
-    Ok(RandomComparison {
-        seed,
-        load: template.load,
-        features: template.features(),
-        scenario: text,
-        first_run,
-        reruns,
-        covey_events,
-    })
-}
-
-/// Completes a template by measuring its fleet in a pilot run. The pilot uses a stick table, so that changes to Covey's
-/// router do not change what a seed generates.
-fn render(
-    template: &ScenarioTemplate,
-    methods: &[Method],
-) -> Result<String, RandomComparisonError> {
-    let pilot = run(&parse(&template.pilot_toml())?, Method::StickTable, 0..=0)?;
-    let turns_per_s = pilot.turns_per_min.unwrap_or_default() / 60.0;
-    Ok(template.to_toml(turns_per_s, methods))
-}
-
-fn parse(text: &str) -> Result<Scenario, FileError> {
-    Scenario::parse(text, Path::new("drawn.toml"), Overrides::default())
-}
-
-fn run_standings(
-    scenario: &Scenario,
-    methods: &[Method],
-    seed_indices: RangeInclusive<u64>,
-) -> Result<Standings, RunError> {
-    let mut baselines = Vec::new();
-    for &method in methods {
-        baselines.push((method, run(scenario, method, seed_indices.clone())?));
-    }
-
-    let covey = run(scenario, Method::Covey, seed_indices)?;
-    Ok(Standings { covey, baselines })
-}
-
-/// Returns a method's mean results over some traffic seeds.
-fn run(
-    scenario: &Scenario,
-    method: Method,
-    seed_indices: RangeInclusive<u64>,
-) -> Result<Period, RunError> {
-    let mut periods = Vec::new();
-    for index in seed_indices {
-        let plan = scenario.plan_of(method, index);
-        let seed = plan.seed;
-        let results = measure(scenario, plan, |_| {}).map_err(|violation| RunError {
-            method,
-            seed,
+        let plan = &scenario.plan;
+        let results = measure(&scenario, plan.clone(), |_| {}).map_err(|violation| RunError {
+            method: plan
+                .serving
+                .as_ref()
+                .map(|serving| serving.method)
+                .unwrap_or_default(),
+            seed: plan.seed,
             violation,
         })?;
-
-        // Every short question is a task too. Counting those would hide a loss among the main workload's tasks.
-        periods.push(Period {
-            tasks_finished: results.workloads[0].whole.tasks_finished,
-            ..results.whole
-        });
+        self.0.push((scenario, results.clone()));
+        Ok(results)
     }
-    Ok(Period::mean(&periods))
+}
+
+/// A scenario that was drawn from a seed.
+#[derive(Clone, Debug, Serialize)]
+pub struct RandomScenario {
+    /// The seed that generated the scenario.
+    pub seed: u64,
+    /// The load, relative to the load at which the conversations just fit into the caches or the slots, if it is known.
+    pub load: Option<f64>,
+    /// What distinguishes the scenario, such as "open loop" or "side calls".
+    pub features: Vec<&'static str>,
+    /// The scenario as TOML.
+    #[serde(rename = "scenario")]
+    pub toml: String,
+}
+
+impl RandomScenario {
+    /// Draws a scenario. Every third seed has the slow engines, tenants and faults with which the fault swarm tests the
+    /// scheduler. The others have conversations, whose load is set by a pilot run. The pilot uses a stick table, so that
+    /// changes to Covey's router do not change what a seed generates.
+    ///
+    /// # Errors
+    /// Fails if the pilot run violates an invariant.
+    pub fn from_seed(seed: u64) -> Result<Self, RunError> {
+        if seed % 3 == 2 {
+            return Ok(Self {
+                seed,
+                load: None,
+                features: vec!["slow engines"],
+                toml: to_toml(&Plan::draw_scheduling(seed), "Tenants on slow engines."),
+            });
+        }
+
+        let template = ScenarioTemplate::from_seed(seed);
+        let pilot = Runs::default().results(parse(&template.pilot_toml()))?;
+        let turns_per_s = pilot.whole.turns_per_min.unwrap_or_default() / 60.0;
+
+        Ok(Self {
+            seed,
+            load: Some(template.load),
+            features: template.features(),
+            toml: template.to_toml(turns_per_s),
+        })
+    }
+
+    /// Parses the scenario.
+    #[must_use]
+    pub fn scenario(&self) -> Scenario {
+        parse(&self.toml)
+    }
+}
+
+fn parse(toml: &str) -> Scenario {
+    let parsed = Scenario::parse(toml, Path::new("drawn.toml"), Overrides::default());
+    parsed.expect("a drawn scenario should be valid")
 }
 
 #[cfg(test)]
@@ -225,15 +218,14 @@ mod tests {
 
         for seed in 0..500 {
             let template = ScenarioTemplate::from_seed(seed);
-            let text = template.to_toml(5.0, &RandomComparison::DEFAULT_METHODS);
-            parse(&template.pilot_toml()).expect(&text);
+            parse(&template.pilot_toml());
 
-            gateway_counts.insert(parse(&text).expect(&text).plan.nodes);
+            gateway_counts.insert(parse(&template.to_toml(5.0)).plan.nodes);
             features.extend(template.features());
             overloaded += usize::from(template.load > 1.0);
         }
 
-        assert_eq!(features.len(), 20, "{features:?}");
+        assert_eq!(features.len(), 30, "{features:?}");
         assert!(gateway_counts.into_iter().eq(1..=8));
         assert!((300..450).contains(&overloaded), "{overloaded}");
     }

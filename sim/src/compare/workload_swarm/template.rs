@@ -7,7 +7,6 @@ use std::fmt::Write as _;
 
 use super::fleet::RandomFleet;
 use super::traffic::RandomTraffic;
-use crate::compare::method::Method;
 use crate::kernel::Random;
 
 /// The SLO of every generated scenario, which is typical for interactive use.
@@ -19,6 +18,19 @@ const WARMUP_S_MIN: f64 = 60.0;
 /// The measurement lasts this many session lifetimes.
 const MEASURED_LIFETIMES: f64 = 3.0;
 const MEASURED_S_MIN: f64 = 90.0;
+/// The faults that can be drawn, each with its name and its keys. The first four need several gateways.
+const FAULTS: [(&str, &str); 7] = [
+    ("partition", "partition = \"gw-0\""),
+    (
+        "bad links",
+        "degrade = \"gw-0\"\ndelay = \"300ms\"\nloss = \"10%\"",
+    ),
+    ("killed gateway", "kill = \"gw-1\""),
+    ("paused gateway", "pause = \"gw-1\""),
+    ("killed worker", "kill = \"w0\""),
+    ("slow worker", "slow = \"w0\"\nfactor = 4"),
+    ("drained worker", "drain = \"w0\""),
+];
 
 /// A random scenario whose arrival rate and duration have yet to be chosen.
 pub(super) struct ScenarioTemplate {
@@ -31,8 +43,54 @@ pub(super) struct ScenarioTemplate {
     has_session_ids: bool,
     /// After how many seconds without output a client abandons its task.
     timeout_s: Option<f64>,
-    /// The prompt length of short questions that share the main workload's tenant.
+    /// The prompt length of short questions, which have their own tenant if there are several.
     question_tokens: Option<u64>,
+    setup: Setup,
+}
+
+/// What a scenario has besides its fleet and its traffic.
+struct Setup {
+    has_admission_control: bool,
+    /// The keys of each tenant's workload. The tenants divide the traffic equally.
+    tenants: Vec<String>,
+    /// An entry of [`FAULTS`], which starts with the measurement.
+    fault: Option<(&'static str, &'static str)>,
+    fault_s: u64,
+}
+
+impl Setup {
+    fn draw(seed: u64, gateways: u64) -> Self {
+        let random = &mut Random::new(seed, "workload setup");
+        let mut tenants = vec!["name = \"main\"\n".to_owned()];
+        if random.chance(0.35) {
+            tenants = ["a", "b", "c"][..random.between(2, 3) as usize]
+                .iter()
+                .map(|name| draw_tenant(random, name))
+                .collect();
+        }
+
+        let faults = if gateways > 1 { &FAULTS } else { &FAULTS[4..] };
+        Self {
+            has_admission_control: random.chance(0.5),
+            tenants,
+            fault: random
+                .chance(0.6)
+                .then(|| faults[random.index(faults.len())]),
+            fault_s: random.between(5, 40),
+        }
+    }
+}
+
+/// Draws a tenant's keys. Some tenants have a higher weight, and some use only one gateway.
+fn draw_tenant(random: &mut Random, name: &str) -> String {
+    let mut toml = format!("name = \"{name}\"\ntenant = \"{name}\"\n");
+    if random.chance(0.3) {
+        let _ = writeln!(toml, "weight = {}", random.between(2, 4));
+    }
+    if random.chance(0.3) {
+        toml += "gateways = 1\n";
+    }
+    toml
 }
 
 impl ScenarioTemplate {
@@ -66,6 +124,7 @@ impl ScenarioTemplate {
         Self {
             load,
             seed,
+            setup: Setup::draw(seed, fleet.gateways),
             traffic,
             fleet,
             is_open_loop,
@@ -83,6 +142,7 @@ impl ScenarioTemplate {
         Self {
             load: random.log_uniform(0.75, 0.98),
             seed,
+            setup: Setup::draw(seed, fleet.gateways),
             traffic,
             fleet,
             is_open_loop: true,
@@ -104,7 +164,14 @@ impl ScenarioTemplate {
         if self.question_tokens.is_some() {
             features.push("short questions");
         }
+        if self.setup.has_admission_control {
+            features.push("admission control");
+        }
+        if self.setup.tenants.len() > 1 {
+            features.push("tenants");
+        }
 
+        features.extend(self.setup.fault.map(|(name, _)| name));
         features.extend(&self.traffic.features);
         features.extend(&self.fleet.features);
         features
@@ -114,13 +181,15 @@ impl ScenarioTemplate {
     pub(super) fn pilot_toml(&self) -> String {
         let lifetime_s = (self.traffic.turns as f64 * self.traffic.turn_s()).max(15.0);
 
-        let mut toml = self.common_toml(lifetime_s, 1.5 * lifetime_s);
+        let mut toml = "compare = [\"stick-table\"]\n".to_owned();
+        toml += &self.common_toml(lifetime_s, 1.5 * lifetime_s);
+        let _ = write!(toml, "\n[workload]\n{}", self.traffic.toml);
         let _ = writeln!(toml, "clients = {}", self.clients_at(1.0));
         toml
     }
 
-    /// Renders the scenario that compares Covey with `methods`, given the pilot run's throughput.
-    pub(super) fn to_toml(&self, pilot_turns_per_s: f64, methods: &[Method]) -> String {
+    /// Renders the scenario, given the pilot run's throughput.
+    pub(super) fn to_toml(&self, pilot_turns_per_s: f64) -> String {
         // Little's law gives the lifetime of a session. Excess load makes sessions last longer.
         let sessions_per_s = pilot_turns_per_s / self.traffic.turns_per_session();
         let lifetime_s = self.clients_at(self.load.max(1.0)) as f64 / sessions_per_s;
@@ -132,27 +201,24 @@ impl ScenarioTemplate {
         }
         let measured_s = (MEASURED_LIFETIMES * lifetime_s).max(MEASURED_S_MIN);
 
-        let mut toml = compare_key(methods) + "admission_control = true\n";
+        let setup = &self.setup;
+        let mut toml = "compare = [\"covey\", \"least-connections\"]\n".to_owned();
+        let _ = writeln!(toml, "admission_control = {}", setup.has_admission_control);
         toml += &self.common_toml(warmup_s, measured_s);
-        let _ = writeln!(toml, "session_ids = {}", self.has_session_ids);
-        if self.is_open_loop {
-            let _ = writeln!(
-                toml,
-                "sessions = \"{:.2}/min\"",
-                self.load * sessions_per_s * 60.0
-            );
-        } else {
-            let _ = writeln!(toml, "clients = {}", self.clients_at(self.load));
+        if let Some((_, keys)) = setup.fault {
+            let _ = writeln!(toml, "\n[[fault]]\n{keys}\nat = \"{warmup_s:.0}s\"");
+            let _ = writeln!(toml, "for = \"{}s\"", setup.fault_s);
         }
-        if let Some(timeout_s) = self.timeout_s {
-            let _ = writeln!(
-                toml,
-                "timeout = \"{timeout_s:.0}s\"\non_failure = \"abandon\""
-            );
+        for tenant in &setup.tenants {
+            let _ = write!(toml, "\n[[workload]]\n{tenant}{}", self.traffic.toml);
+            toml += &self.clients_toml(sessions_per_s);
         }
 
         if let Some(tokens) = self.question_tokens {
             toml += "\n[[workload]]\nname = \"questions\"\nkind = \"uniform\"\n";
+            if setup.tenants.len() > 1 {
+                toml += "tenant = \"questions\"\n";
+            }
             let _ = writeln!(toml, "prompt_tokens = {tokens}");
             let _ = writeln!(
                 toml,
@@ -163,11 +229,31 @@ impl ScenarioTemplate {
         toml
     }
 
+    /// Renders one tenant's clients, given the session rate at a load of 1.
+    fn clients_toml(&self, sessions_per_s: f64) -> String {
+        let load = self.load / self.setup.tenants.len() as f64;
+
+        let mut toml = format!("session_ids = {}\n", self.has_session_ids);
+        if self.is_open_loop {
+            let per_min = load * sessions_per_s * 60.0;
+            let _ = writeln!(toml, "sessions = \"{per_min:.2}/min\"");
+        } else {
+            let _ = writeln!(toml, "clients = {}", self.clients_at(load));
+        }
+        if let Some(timeout_s) = self.timeout_s {
+            let _ = writeln!(
+                toml,
+                "timeout = \"{timeout_s:.0}s\"\non_failure = \"abandon\""
+            );
+        }
+        toml
+    }
+
     fn clients_at(&self, load: f64) -> u64 {
         (load * self.fleet.fitting_sessions).ceil() as u64
     }
 
-    /// Renders TOML that ends inside the main workload's table, so that more of its keys can be appended.
+    /// Renders the times and the fleet.
     fn common_toml(&self, warmup_s: f64, measured_s: f64) -> String {
         let mut toml = format!("seed = {}\nseeds = 1\n{SLO}\n", self.seed);
         let _ = writeln!(toml, "gateways = {}", self.fleet.gateways);
@@ -175,19 +261,6 @@ impl ScenarioTemplate {
         let _ = writeln!(toml, "warmup = \"{warmup_s:.0}s\"");
         let _ = writeln!(toml, "duration = \"{:.0}s\"", warmup_s + measured_s);
 
-        toml += &self.fleet.toml;
-        toml += "\n[[workload]]\nname = \"main\"\n";
-        toml + &self.traffic.toml
+        toml + &self.fleet.toml
     }
-}
-
-/// Renders the `compare` key with Covey first, and without duplicates.
-fn compare_key(methods: &[Method]) -> String {
-    let mut names = vec![Method::Covey.to_string()];
-    for name in methods.iter().map(Method::to_string) {
-        if !names.contains(&name) {
-            names.push(name);
-        }
-    }
-    format!("compare = [\"{}\"]\n", names.join("\", \""))
 }

@@ -31,12 +31,12 @@ const HEALED_MS: u64 = 13_000;
 
 impl Plan {
     /// Generates a scheduling plan.
-    pub(super) fn draw_scheduling(seed: u64) -> Self {
+    pub(crate) fn draw_scheduling(seed: u64) -> Self {
         let mut random = Random::new(seed, "scheduling");
         let is_long = random.chance(0.12);
         let mut plan = Self {
             seed,
-            nodes: [1, 2, 2, 3, 3, 3, 4][random.index(7)],
+            nodes: [1, 1, 2, 2, 3, 3, 4][random.index(7)],
             workers: random.between(2, 3) as usize,
             capacity_tokens: random.between(800, 1_600),
             faults_ms: if is_long {
@@ -78,6 +78,7 @@ impl Plan {
             autoscaler: None,
             zones: Vec::new(),
             ignores_zones: false,
+            router_seed: 0,
         });
 
         let healed_at_ms = plan.faults_ms - HEALED_MS;
@@ -97,7 +98,7 @@ impl Plan {
         plan
     }
 
-    /// Replaces the traffic by tenants with different weights that stay backlogged, and often adds clock faults. Any
+    /// Replaces the traffic by tenants with different weights and priorities that stay backlogged, and often adds clock faults. Any
     /// faults of a zone end by `healed_at_ms`.
     fn with_competing_tenants(mut self, healed_at_ms: u64) -> Self {
         let mut random = self.random_stream("competing tenants");
@@ -112,8 +113,11 @@ impl Plan {
         for tenant in 1..=random.between(2, 3) {
             let clients = slots * random.between(2, 4) as usize;
             let mut flood = sudden_flood(clients, random.below(20_000));
+            let priority = -i32::from(random.chance(0.15));
             flood.client = ClientPlan {
                 key: Some(tenant),
+                priority,
+                priority_min: Some(priority),
                 weight: random.chance(0.4).then(|| random.between(2, 6) as f64),
                 gateways: random.chance(0.4).then_some(1),
                 bytes_per_token: random.chance(0.7).then_some(4.0),

@@ -3,6 +3,7 @@
 //! The engines are deliberately tiny. They start rejecting requests within seconds, which forces the gateways to queue.
 
 use super::workers::draw_cache;
+use crate::check::invariants::i19_agreement::AGREEMENT_US;
 use crate::compare::Method;
 use crate::kernel::Random;
 use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving, WorkerGroup, WorkerRole};
@@ -70,6 +71,7 @@ impl Plan {
             autoscaler: None,
             zones: Vec::new(),
             ignores_zones: false,
+            router_seed: 0,
             tuning,
             gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
             queue_timeout_ms: None,
@@ -231,9 +233,9 @@ impl Plan {
             return;
         };
 
-        // The fault starts early and lasts to the end, so that it outlasts the deadlines of invariant I16 (health
-        // checks do not depend on how many gateways are connected).
+        // The fault must outlast the time within which every gateway has to know the worker's state (I19).
         let at_ms = random.between(1_500, 3_000);
+        self.faults_ms = self.faults_ms.max(at_ms + AGREEMENT_US / 1_000 + 500);
         let worker = random.index(self.workers);
         let for_ms = self.faults_ms - at_ms;
 

@@ -350,6 +350,7 @@ impl Description {
             autoscaler: None,
             zones: zones.to_vec(),
             ignores_zones: self.keys.ignore_zones,
+            router_seed: 0,
         }
     }
 }

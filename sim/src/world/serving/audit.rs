@@ -4,6 +4,7 @@
 //! - KV event feeds and index lookups are accurate (I7, I8).
 //! - The mesh never fails or delays a request that a worker could serve (I11).
 //! - Each tenant gets its fair part of a gateway's queue, and a rejected request publishes nothing (I14).
+//! - A queued request survives a short outage (I18).
 //! - A request times out in the queue only after the whole queue timeout (I20).
 //!
 //! The checks themselves are in [`crate::check::invariants`]. Nothing is tracked when checks are disabled. `node` is
@@ -20,6 +21,7 @@ use covey_router::{Rejection, Router};
 
 use super::super::{Checks, Violation, World};
 use super::exchange::{Exchange, token_key};
+use crate::check::invariants::i18_reservations::check_dropped;
 use crate::check::invariants::{Published, Query, QueueOccupancy, Unrouted, check_unrouted};
 use crate::scenario::{Fault, WorkerRole};
 use crate::workload::{MODEL, RequestForm};
@@ -298,12 +300,33 @@ impl World {
             self.increment_counter(counter);
         }
 
+        let rejected = self.describe_rejection(request_id, rejection);
         if *rejection == Rejection::QueueTimeout {
-            let violation = self.describe_rejection(request_id, rejection).check();
+            self.outcome.violations.extend(rejected.check());
+        }
+
+        if matches!(rejection, Rejection::NoWorker(_)) && self.is_queued_first_attempt(request_id) {
+            let violation = check_dropped(self.slots[node].name.as_str(), rejected.waited);
             self.outcome.violations.extend(violation);
         }
 
         self.check_first_attempt(request_id, node, Unrouted::Rejected(rejection));
+    }
+
+    /// Returns whether a request was last seen in the queue, and has never had a worker.
+    fn is_queued_first_attempt(&self, request_id: usize) -> bool {
+        let service = self.serving();
+        let exchange = service.in_flight[&request_id].exchange.as_ref();
+        let state = service.audit.requests.get(&request_id);
+
+        exchange.is_some_and(Exchange::is_first_attempt)
+            && matches!(
+                state,
+                Some(RequestState::Waiting {
+                    kind: WaitList::Queue,
+                    ..
+                })
+            )
     }
 
     /// Checks that a request rejected by its worker published nothing to the mesh (I14). `before` is what the router
@@ -533,18 +556,21 @@ impl World {
                 .models
                 .iter()
                 .any(|card| card.name.as_str() == client.requested_name());
-            // Workers that are down are a last resort, and only within their concurrency limit (I18).
-            let requests = router.link().mesh_load(worker).requests;
-            let is_full = router
-                .concurrency_limit(worker)
-                .is_some_and(|limit| requests >= limit);
+            let Some(index) = self.worker_ids.number(worker.id()) else {
+                return false;
+            };
+
+            let is_reachable = !self.engines[index].is_down
+                && service.undisturbed_since_us(node, index) < self.now_us;
+            // A worker that may still seem to be down is a last resort, and only within its concurrency limit (I18).
+            let is_idle = self.attempts_on(index).next().is_none();
 
             is_described
-                && !(worker.health().is_down() && is_full)
+                && is_reachable
+                && (is_idle || self.must_know(node, index))
                 && worker.spec().role.generates()
-                && self.worker_ids.number(worker.id()).is_some_and(|index| {
-                    service.group(index).serves_all_requests_of(client) && self.is_in_service(index)
-                })
+                && service.group(index).serves_all_requests_of(client)
+                && self.is_in_service(index)
         };
         let usable_workers = router
             .fleet_snapshot()

@@ -4,13 +4,12 @@
 //! in flight. Rollouts, sub-agents and side calls run concurrently, so each of them is a separate session here. A *main*
 //! session tracks the state of its task, and outlives the *child* sessions that it waits for.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use super::super::{Served, TaskEnd, TaskOutcome, WorkloadGauges};
 use crate::kernel::Random;
-use crate::workload::{
-    Arrivals, ClientPlan, ClientRequest, OnFailure, RequestRole, SessionStream, Traffic,
-};
+use crate::scenario::Plan;
+use crate::workload::{Arrivals, ClientPlan, ClientRequest, OnFailure, RequestRole, SessionStream};
 
 /// The delay before the first retry. As in OpenAI's SDK, the backoff is exponential, with up to 25% subtracted as
 /// jitter.
@@ -78,21 +77,19 @@ pub(super) struct Sent {
 }
 
 impl Clients {
-    /// Creates the clients, with one session stream per workload. `block_tokens` is the engines' block size.
-    pub(super) fn new(traffic: Vec<Traffic>, seed: u64, block_tokens: u32) -> Self {
-        let tenants: BTreeSet<u64> = traffic.iter().flat_map(Traffic::tenant_ids).collect();
+    /// Creates the clients, with one session stream per workload.
+    pub(super) fn new(plan: &Plan) -> Self {
+        let seed = plan.seed;
+        let block_tokens = plan.block_tokens();
         let stream =
             |(workload, traffic)| SessionStream::new(traffic, workload, seed, block_tokens);
 
         Self {
-            is_multi_tenant: tenants.len() > 1
-                || traffic
-                    .iter()
-                    .any(|workload| workload.client.named_tenants.is_some()),
+            is_multi_tenant: plan.has_several_tenants(),
             block_tokens,
             surge_percent: 0,
             served: Vec::new(),
-            streams: traffic.into_iter().enumerate().map(stream).collect(),
+            streams: plan.traffic().into_iter().enumerate().map(stream).collect(),
             sessions: BTreeMap::new(),
             groups: BTreeMap::new(),
             started: 0,
@@ -103,15 +100,6 @@ impl Clients {
     /// Returns the client settings for a request's workload.
     pub(super) fn plan(&self, sent: &Sent) -> &ClientPlan {
         &self.streams[sent.workload].traffic().client
-    }
-
-    /// Describes a request's tenant for a message. A tenant's ID is often a hash, so its workload's name is preferred.
-    pub(super) fn tenant_label(&self, sent: &Sent) -> String {
-        let workload = &self.streams[sent.workload].traffic().name;
-        if workload.is_empty() {
-            return format!("tenant {}", sent.request.tenant);
-        }
-        format!("the tenant of workload {workload}")
     }
 
     /// Returns the number of the tenant that a proxy names for this request, if any.
@@ -220,6 +208,7 @@ impl Clients {
         }
 
         // A retry reuses the record of the first attempt.
+        let form = self.streams[session.workload].traffic().client.form;
         let served = *session.served.get_or_insert_with(|| {
             self.served.push(Served {
                 arrived_us: now_us,
@@ -227,6 +216,7 @@ impl Clients {
                 prompt_tokens: request.prompt_tokens,
                 shared_tokens: request.shared_tokens.unwrap_or(request.prompt_tokens),
                 output_tokens: request.output_tokens,
+                sequences: form.actual_sequences(),
                 is_followup: request.is_followup,
                 previous_worker: session.last_worker,
                 is_first_turn,

@@ -148,10 +148,6 @@ impl Exchange {
         self.dispatch.is_queued()
     }
 
-    pub(super) fn awaits_any_worker(&self) -> bool {
-        self.dispatch.awaits_any_worker()
-    }
-
     /// Returns the routing decision for the current worker.
     pub(super) fn decision(&self) -> Option<&Decision> {
         self.lease.as_ref().map(|lease| &**lease.decision())

@@ -3,7 +3,7 @@
 //! In production, the router and the node run on different threads. Here, the router's operations collect in an inbox
 //! that the simulator drains, and the simulator decides when to tick the router and sample its load.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use super::instant_prober::InstantProber;
 use super::prober::ProbeTasks;
 use super::stats::Stats;
-use crate::check::invariants::i16_probes::View;
 use crate::kernel;
 
 /// The minimum interval between load samples, as in the real mesh driver.
@@ -50,8 +49,6 @@ pub(in crate::world) struct Gateway {
     pub(super) probing: Probing,
     /// The pings to silent workers that are under way, each with the time at which it times out.
     pub(super) pings: Vec<(Arc<Worker>, u64)>,
-    /// The gateway's view of each worker at the last invariant check, by worker index.
-    pub(super) views: BTreeMap<usize, View>,
     /// The router's copy of its machine's wall clock, or `None` if the router reads the true time.
     pub(super) wall_clock: Option<Arc<Mutex<kernel::Clock>>>,
 }
@@ -122,7 +119,6 @@ impl Gateway {
             ticked_us: 0,
             probing,
             pings: Vec::new(),
-            views: BTreeMap::new(),
             wall_clock: None,
         }
     }

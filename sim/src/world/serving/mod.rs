@@ -13,13 +13,12 @@
 //! | Who is in which zone, and how far apart are the zones? | `zones` |
 //! | What do the engines do? | `engines` |
 //! | How many workers run? | `autoscaling` |
-//! | What is recorded for the invariant checks? | `audit`, `demand`, `locality`, `monitor`, `rejections` |
+//! | What is recorded for the invariant checks? | `audit`, `locality`, `monitor`, `rejections` |
 
 mod audit;
 mod autoscaling;
 mod clients;
 mod connections;
-mod demand;
 mod endpoints;
 mod engines;
 mod exchange;
@@ -48,7 +47,6 @@ use autoscaling::Autoscaler;
 use clients::Clients;
 use covey_engine::ExternalStore;
 use covey_router::Config;
-use demand::Demand;
 use engines::{MemoryShortage, Server};
 use exchange::Woken;
 use monitor::Monitor;
@@ -97,7 +95,6 @@ pub(super) struct Service {
     has_imperfect_paths: bool,
     delays: Random,
     audit: Audit,
-    demand: Demand,
     monitor: Monitor,
     origins: Option<origins::Origins>,
     /// The requests that routers have rejected, or `None` unless recording is enabled.
@@ -112,7 +109,7 @@ impl Service {
             .iter()
             .all(|workload| matches!(workload.sessions, Sessions::Short));
         let block_tokens = plan.block_tokens();
-        let clients = Clients::new(traffic, plan.seed, block_tokens);
+        let clients = Clients::new(plan);
         let groups = plan.groups();
         let zones = Zones::new(plan);
 
@@ -176,7 +173,6 @@ impl Service {
                     .any(|event| matches!(event.fault, Fault::WorkerPath { .. })),
             delays: Random::new(plan.seed, "worker delays"),
             audit: Audit::default(),
-            demand: Demand::default(),
             monitor: Monitor::new(plan),
             zones,
         }

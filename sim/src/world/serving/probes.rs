@@ -1,10 +1,7 @@
-//! Simulates the workers' responses to probes, and checks that every gateway notices worker failures and restarts in
-//! time (invariant I16).
+//! Simulates the workers' responses to probes, and checks that each restart is counted once (invariant I16).
 //!
 //! Gateways share the probing work: a worker's *owners* probe it on behalf of the whole mesh. `node` and `worker` are
 //! simulator indexes, while `worker_entry` is the router's record of a worker.
-
-use std::collections::BTreeMap;
 
 use covey_mesh::input::{UNTRACKED, counted_restarts};
 use covey_router::engine::{Hits, Report, Requests, is_understated};
@@ -12,18 +9,14 @@ use covey_router::probes::{Action, EngineProcess, Probe, ProbeRequest, Reply};
 use covey_router::workers::{Check, Worker};
 use covey_router::{Instant, REGISTERS_SETTLE, Router, micros};
 
-use super::super::{Checks, World};
+use super::super::World;
 use super::Signal;
 use super::endpoints;
 use super::engines::Disruption;
 use super::gateway::Probing;
 use super::prober::{ProbeTask, SentProbe};
-use crate::check::invariants::i16_probes::{Truth, View};
 use crate::check::invariants::i16_restarts::{self, Scrape, Witness};
 use crate::scenario::PathFault;
-
-/// The interval between checks of the gateways' views of worker health.
-const HEALTH_CHECK_US: u64 = 100_000;
 
 impl World {
     /// Starts a gateway's due probes, and completes those whose responses have arrived.
@@ -359,64 +352,6 @@ impl World {
             router
                 .probes()
                 .record_total(&worker_entry, requests, mesh_requests);
-        }
-    }
-
-    /// Compares each gateway's view of each worker with the worker's real state (I16).
-    pub(super) fn check_health(&mut self) {
-        if self.options.checks == Checks::Off || !self.now_us.is_multiple_of(HEALTH_CHECK_US) {
-            return;
-        }
-
-        for node in 0..self.slots.len() {
-            let slot = &mut self.slots[node];
-            let is_paused = slot.is_paused();
-            let Some(gateway) = &mut slot.gateway else {
-                continue;
-            };
-
-            // A suspended gateway cannot notice anything, so its history starts over when it resumes.
-            if is_paused {
-                gateway.views.clear();
-                continue;
-            }
-
-            let snapshot = gateway.router.fleet_snapshot();
-            let mut views = BTreeMap::new();
-            for worker_entry in snapshot.workers() {
-                let Some(worker) = self.worker_ids.number(worker_entry.id()) else {
-                    continue;
-                };
-                let engine = &self.engines[worker];
-                let service = self
-                    .service
-                    .as_ref()
-                    .expect("the plan should serve requests");
-                let zone_delay_us = service.zones.path(node, worker).delay_us_max;
-                let truth = Truth {
-                    is_down: engine.is_down,
-                    boot_id: (!service.group(worker).engine.omits_start_time)
-                        .then(|| self.worker_ids.boot_id(worker, engine.boot_id())),
-                    reachable_since_us: service.undisturbed_since_us(node, worker),
-                    round_trip_us: 2 * (service.worker_delay_us + zone_delay_us),
-                    refusal_delay_us: if zone_delay_us > 0 {
-                        service.worker_delay_us + zone_delay_us
-                    } else {
-                        0
-                    },
-                };
-
-                let before = gateway.views.get(&worker).copied();
-                let view = View::observe(worker_entry, &truth, before, self.now_us);
-                self.outcome.violations.extend(view.check(
-                    slot.name.as_str(),
-                    worker,
-                    &truth,
-                    self.now_us,
-                ));
-                views.insert(worker, view);
-            }
-            gateway.views = views;
         }
     }
 }

@@ -15,7 +15,7 @@ use covey_engine::Job;
 use covey_router::{Failure, Rejection};
 use covey_status::own::{FinishedRequest, RequestOutcome};
 
-use super::super::{Checks, Process, World};
+use super::super::{Process, World};
 use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
@@ -83,6 +83,11 @@ impl InFlight {
         self.exchange
             .as_ref()
             .is_some_and(|exchange| exchange.is_waiting() && exchange.is_first_attempt())
+    }
+
+    /// Returns the request's prompt and output tokens.
+    pub(super) fn tokens(&self) -> u64 {
+        u64::from(self.job.prompt_tokens() + self.job.output_tokens())
     }
 }
 
@@ -514,7 +519,6 @@ impl World {
         if connection.arrives_us.is_none() {
             let job = self.in_flight(request_id).job_for(stage);
             if let Err(failure) = self.submit_job(request_id, worker, job) {
-                self.monitor_failure(request_id, worker, failure);
                 self.in_flight(request_id).tried.push(worker);
                 return Err(failure);
             }
@@ -605,7 +609,6 @@ impl World {
             if failure == Failure::Broken {
                 request.broken_at = Some(worker);
             }
-            self.monitor_failure(request_id, worker, failure);
         }
         if self.must_postpone_reply(request_id) {
             return self.service().postponed.push((request_id, reply));
@@ -777,9 +780,6 @@ impl World {
     /// Ends an attempt: cancels any remaining engine work, records the result, notifies the router, and schedules the
     /// client's retry or next turn.
     fn end_request(&mut self, request_id: usize, outcome: AttemptOutcome) {
-        if outcome == NO_WORKER {
-            self.monitor_no_worker(request_id);
-        }
         self.count_request(request_id, outcome);
         if let Some(worker) = self.detach_from_worker(request_id) {
             self.cancel_job(request_id, worker);
@@ -813,10 +813,8 @@ impl World {
             }
         }
 
-        if self.options.checks != Checks::Off {
-            service
-                .demand
-                .record_end(&request, &service.clients, now_us);
+        if outcome == AttemptOutcome::Completed {
+            self.monitor_completion(&request);
         }
 
         let is_retryable = request
@@ -832,7 +830,8 @@ impl World {
             }
         }
 
-        for (pause_us, session) in service.clients.receive(&request.sent, is_retryable, now_us) {
+        let clients = &mut self.service().clients;
+        for (pause_us, session) in clients.receive(&request.sent, is_retryable, now_us) {
             self.signal_at(now_us + round_trip_us + pause_us, Signal::Send { session });
         }
         self.flush_router(request.node);

@@ -66,7 +66,12 @@ impl World {
         };
 
         // The low bits of a replica ID are random.
-        let seed = replica_id.0 as u64;
+        let router_seed = self
+            .plan
+            .serving
+            .as_ref()
+            .map(|serving| serving.router_seed);
+        let seed = replica_id.0 as u64 ^ router_seed.unwrap_or(0);
         let mut gateway = Gateway::new(config, seed, clock, replica_id, probing);
         if is_checked {
             gateway.router.enable_invariant_checks();
@@ -137,9 +142,7 @@ impl World {
             self.role_changes += u64::from(matches!(update, Local::Register(_)));
 
             // Remember what was announced, so that the checks can compare it with what the peers receive.
-            if let Local::Load { worker, load } = &update
-                && self.options.checks > Checks::Off
-            {
+            if let Local::Load { worker, load } = &update {
                 self.slots[node].local_loads.insert(worker.clone(), *load);
             }
             if let Local::Pending(sets) = &update
@@ -171,10 +174,6 @@ impl World {
         for (request_id, reply) in std::mem::take(&mut self.service().postponed) {
             self.reply(request_id, reply);
         }
-
-        // This must follow the replies. A gateway that has just resumed may read an old connection failure there, which
-        // the next check would mistake for a new one.
-        self.check_health();
 
         if self.has_arrivals() {
             self.start_sessions(TICK_US);

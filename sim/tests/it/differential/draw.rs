@@ -56,6 +56,7 @@ pub(super) fn plan(seed: u64) -> Plan {
         autoscaler: None,
         zones: Vec::new(),
         ignores_zones: false,
+        router_seed: 0,
     };
 
     Plan {

@@ -15,8 +15,8 @@ use covey_simulator::check::mutant_search::search_all;
 use covey_simulator::compare::{Period, measure};
 use covey_simulator::scenario::file::{Overrides, Scenario};
 use covey_simulator::scenario::presets;
-use covey_simulator::scenario::{Cut, Event, Fault, FeedPlan, Plan};
-use covey_simulator::world::{Checks, RunOptions, World};
+use covey_simulator::scenario::{Cut, Event, Fault, FeedPlan, PathOverride, Plan};
+use covey_simulator::world::{Checks, RunOptions, World, run};
 
 #[test]
 fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
@@ -29,6 +29,24 @@ fn every_mutant_is_found_by_a_seed_that_is_sound_without_it() {
     assert!(searches.len() > 25, "most mutants are found by seeds");
     searches.retain(|search| search.invariant.is_none());
     assert_eq!(searches, [], "not found");
+}
+
+#[test]
+fn a_degraded_link_suspends_the_check_of_rate_limits_only_while_it_lasts() {
+    let mut plan = Plan::from_seed(89);
+    let change = PathOverride {
+        delay_us: Some(400_000),
+        ..PathOverride::new(Cut::Isolate { node: 1 })
+    };
+    let fault = Fault::Degrade {
+        change,
+        for_ms: 1_000,
+    };
+    plan.events.insert(0, Event { at_ms: 500, fault });
+
+    assert_eq!(run(&plan).violations, []);
+    let outcome = mutant::with("usage-not-reconciled", || run(&plan));
+    assert_eq!(outcome.violations[0].invariant, "I16");
 }
 
 /// Runs a plan with 8 gateways under load until a moment, and measures the mesh.
@@ -244,24 +262,5 @@ fn gateways_overload_workers_only_without_load_registers() {
     assert!(
         is_active.ttft_mean_s > sound.ttft_mean_s.map(|mean| 1.1 * mean),
         "{is_active:?} and {sound:?}"
-    );
-}
-
-/// Few random plans put a healthy gateway's requests behind the backlog of a gateway that has lost a worker.
-#[test]
-fn leaving_a_worker_to_a_peer_that_cannot_reach_it_violates_i19() {
-    let text = include_str!("../../../scenarios/regressions/backlog-at-cut-off-gateway.toml");
-    let scenario = Scenario::parse(text, Path::new("backlog.toml"), Overrides::default())
-        .expect("a valid file");
-
-    let outcome = mutant::with("peers-use-every-worker", || {
-        covey_simulator::world::run(&scenario.plan)
-    });
-    assert_eq!(
-        outcome
-            .violations
-            .first()
-            .map(|violation| violation.invariant),
-        Some("I19")
     );
 }

@@ -1,8 +1,8 @@
-//! The scenario files of overloads, and some seeds of the workload swarm.
+//! The scenario files of overloads.
 
 use std::path::Path;
 
-use covey_simulator::compare::{Method, compare, compare_random_scenario};
+use covey_simulator::compare::compare;
 use covey_simulator::scenario::file::{Description, Overrides};
 
 #[test]
@@ -24,22 +24,4 @@ fn each_file_meets_its_expectations_with_its_first_seed() {
             "{file:?}: {verdicts:?}"
         );
     }
-}
-
-#[test]
-fn the_workload_swarm_reports_a_loss_only_if_there_is_one() {
-    let mut comparison = compare_random_scenario(2, &[Method::NoAdmission]).unwrap();
-    assert_eq!(comparison.loss(), None);
-
-    let passing = comparison.standings().clone();
-    let mut losing = passing.clone();
-    losing.covey.turns_per_min = Some(1.0);
-
-    // The reruns overrule the first run.
-    comparison.first_run = losing.clone();
-    comparison.reruns = Some(passing);
-    assert_eq!(comparison.loss(), None);
-
-    comparison.reruns = Some(losing);
-    assert!(comparison.loss().unwrap().starts_with("throughput 1 "));
 }

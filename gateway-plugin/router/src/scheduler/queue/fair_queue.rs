@@ -103,8 +103,6 @@ pub(crate) struct FairQueue {
     duplicates: BTreeMap<Ticket, usize>,
     /// The API keys' lifts. They last until the queue is empty.
     lifts: Lifts,
-    /// The class of the first ticket when the floor of the lifts was last raised.
-    leading_class: Option<i32>,
     len: usize,
     needing_headroom: usize,
 }
@@ -116,8 +114,9 @@ struct KeyQueue {
     virtual_time: QueueTime,
     /// The virtual time and the ID of each tenant.
     tenants: BTreeSet<(QueueTime, u64)>,
-    /// The named tenants' lifts.
+    /// The named tenants' lifts, and the virtual time towards which they are lifted.
     lifts: Lifts,
+    floor: QueueTime,
     len: usize,
 }
 
@@ -134,6 +133,8 @@ struct TenantQueue {
 struct Class {
     /// The virtual time and the ID of each key.
     keys: BTreeSet<(QueueTime, u64)>,
+    /// The virtual time towards which an arriving key is lifted.
+    floor: QueueTime,
     priorities: PriorityCounts,
 }
 
@@ -206,6 +207,7 @@ impl FairQueue {
             virtual_time: ticket.since,
             tenants: BTreeSet::new(),
             lifts: Lifts::default(),
+            floor: QueueTime::MIN,
             len: 0,
         });
         key.tenants.insert((queue.virtual_time, ticket.tenant));
@@ -294,32 +296,33 @@ impl FairQueue {
         usage_of: impl Fn(u64) -> f64,
         now: QueueTime,
     ) {
-        // A key does not compete with requests that are more urgent than it may be, nor with those that they starve.
-        let first = self.in_order().next().copied();
-        if let Some(first) = first
-            && first.priority >= tenant.priority_min
-        {
-            self.raise_floor(&first);
-            self.lifts.on_arrival(tenant.id, usage_of(tenant.id), now);
+        // A key competes for the front of the queue if it may be that urgent, and otherwise within its own class.
+        let first = self.in_order().next();
+        let class = first
+            .filter(|first| first.priority >= tenant.priority_min)
+            .map_or(tenant.priority_min, |first| first.priority_min);
+        if let Some(floor) = self.raise_floor(class) {
+            self.lifts
+                .on_arrival(tenant.id, usage_of(tenant.id), floor, now);
         }
 
         if let Some(named) = tenant.named_id
             && let Some(key) = self.by_key.get_mut(&tenant.id)
             && let Some(&(lightest, _)) = key.tenants.first()
         {
-            key.lifts.raise_floor(lightest);
-            key.lifts.on_arrival(named, usage_of(named), now);
+            key.floor = key.floor.max(lightest);
+            key.lifts.on_arrival(named, usage_of(named), key.floor, now);
         }
     }
 
-    /// Records the lightest waiting key, whose ticket is the `first` in the queue, for the lifts of later arrivals.
-    pub(super) fn raise_floor(&mut self, first: &Ticket) {
-        if self.leading_class.replace(first.priority_min) != Some(first.priority_min) {
-            self.lifts.forget_floor();
-        }
+    /// Records the lightest waiting key of a class, for the lifts of later arrivals. Returns the class's floor, or `None`
+    /// if none of its keys is waiting.
+    pub(super) fn raise_floor(&mut self, priority_min: i32) -> Option<QueueTime> {
+        let class = self.classes.get_mut(&priority_min)?;
+        let &(lightest, _) = class.keys.first()?;
 
-        let lightest = self.virtual_time(first.key).unwrap_or(QueueTime::MIN);
-        self.lifts.raise_floor(lightest);
+        class.floor = class.floor.max(lightest);
+        Some(class.floor)
     }
 
     /// Returns the virtual time for the `usage` of `id`, which is either the API key `key` or one of its named tenants.

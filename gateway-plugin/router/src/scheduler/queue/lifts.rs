@@ -23,20 +23,14 @@ const LIFTS_MAX: usize = 4_096;
 /// The usage that is added to some competitors: either API keys, or the named tenants of one key.
 #[derive(Debug, Default)]
 pub(super) struct Lifts {
-    /// The highest virtual time that the lightest waiting competitor has had. One newcomer must not lower it for the next.
-    floor: QueueTime,
     by_id: Table<u64, QueueTime>,
 }
 
 impl Lifts {
-    /// Records the virtual time of the `lightest` waiting competitor.
-    pub(super) fn raise_floor(&mut self, lightest: QueueTime) {
-        self.floor = self.floor.max(lightest);
-    }
-
-    /// Lifts an arriving competitor with this `usage` towards the floor.
-    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, now: QueueTime) {
-        let missing = (1.0 - CREDIT_SHARE) * usage_at(self.floor, now) - usage;
+    /// Lifts an arriving competitor with this `usage` towards the `floor`, which is the highest virtual time that the
+    /// lightest waiting competitor has had. The current one would not do, because a newcomer lowers it for the next.
+    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, floor: QueueTime, now: QueueTime) {
+        let missing = (1.0 - CREDIT_SHARE) * usage_at(floor, now) - usage;
         if missing <= self.lift(id, now).max(1.0) {
             return;
         }
@@ -46,11 +40,6 @@ impl Lifts {
             self.by_id.clear();
         }
         self.by_id.insert(id, virtual_time(missing, now));
-    }
-
-    /// Makes the next lift independent of the earlier ones, because the competitors have changed.
-    pub(super) const fn forget_floor(&mut self) {
-        self.floor = QueueTime::MIN;
     }
 
     /// Returns a competitor's `usage` with its lift, in weighted tokens. The lift fades in as the credit is spent, so

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
+use covey_crdt::mutant;
 use covey_crdt::table::Table;
 use covey_prompt::Tenant;
 
@@ -219,7 +220,7 @@ impl Queue {
             since = since.min(inherited);
         }
 
-        let ticket = Ticket {
+        let mut ticket = Ticket {
             priority: new.priority.max(new.tenant.priority_min),
             since,
             id: TicketId(mix(mix(self.seed) ^ arrival.as_micros() as u64)),
@@ -229,6 +230,10 @@ impl Queue {
             tokens: new.tokens,
             target: new.target,
         };
+        if mutant::is_active("priorities-ignored") {
+            (ticket.priority, ticket.priority_min) = (0, 0);
+        }
+
         let len_before = self.own.key_len(ticket.key);
         self.replace(ticket, now.instant);
         self.on_key_resized(ticket.key, len_before);
@@ -240,6 +245,9 @@ impl Queue {
 
     /// Bounds the credit of a tenant whose request has just arrived, whether or not that request will have to wait.
     pub(super) fn limit_credit(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: Now) {
+        if mutant::is_active("newcomer-not-lifted") {
+            return;
+        }
         self.all
             .lift_arrival(tenant, usage_of, self.clock.peek(now));
     }
@@ -497,7 +505,7 @@ impl Queue {
         if has_other_zone_changed {
             let first = self.all.in_order().next().copied();
             if let Some(first) = first {
-                self.all.raise_floor(&first);
+                self.all.raise_floor(first.priority_min);
             }
         }
     }
@@ -589,9 +597,14 @@ impl Queue {
             .iter()
             .flat_map(|ticket| [ticket.key, ticket.tenant])
             .collect();
+        let source = if mutant::is_active("virtual-times-relayed") {
+            &self.all
+        } else {
+            &self.own
+        };
         self.head.virtual_times = tenants
             .into_iter()
-            .filter_map(|tenant| Some((tenant, self.own.virtual_time(tenant)?)))
+            .filter_map(|tenant| Some((tenant, source.virtual_time(tenant)?)))
             .collect();
         self.head.tickets = tickets;
         self.head.workers = workers;

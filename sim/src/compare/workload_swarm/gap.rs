@@ -1,0 +1,209 @@
+//! [`Gap`]: by how much Covey's clients fared worse than those of a twin run, and the tolerances for that.
+
+use std::cmp::Ordering;
+use std::fmt;
+
+use serde::Serialize;
+
+use super::Twin;
+use crate::compare::results::{Period, Results};
+use crate::compare::statistics::ratio;
+use crate::scenario::file::Scenario;
+use crate::workload::Arrivals;
+
+/// Latencies that differ by less than this count as equal, in seconds.
+const LATENCY_MARGIN_S: f64 = 0.1;
+
+/// Something that clients get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Measure {
+    /// The fraction of requests that failed or never ended.
+    Failures,
+    /// Output tokens per second in the completed responses.
+    Throughput,
+    /// The fraction of requests that met the SLO.
+    Goodput,
+    /// The 99th percentile of the time to first token.
+    TailLatency,
+    /// The tasks that one workload finished.
+    Tasks,
+    /// The 90th percentile of one workload's time to first token.
+    TenantLatency,
+}
+
+impl Measure {
+    /// Returns the largest [shortfall](Self::shortfall) that is not a loss. It is the 95th percentile of single runs
+    /// against [`Twin::Chance`] in the seeds 1000 to 1299, rounded up. Do not raise it to make a scenario pass.
+    const fn tolerance(self) -> f64 {
+        match self {
+            Self::Failures => 0.01,
+            Self::Throughput | Self::Goodput | Self::Tasks => 0.05,
+            Self::TailLatency | Self::TenantLatency => 0.3,
+        }
+    }
+
+    /// Returns how much worse Covey's value is: a difference for fractions, and otherwise a part of the twin's value.
+    fn shortfall(self, covey: f64, twin: f64) -> Option<f64> {
+        match self {
+            Self::Failures => Some(covey - twin),
+            Self::Goodput => Some(twin - covey),
+            Self::Throughput => ratio(twin - covey, twin),
+            // A count of random events varies by its square root, which matters if there are few.
+            Self::Tasks => ratio(twin - twin.sqrt() - covey, twin),
+            Self::TailLatency | Self::TenantLatency => ratio(covey - twin - LATENCY_MARGIN_S, twin),
+        }
+    }
+
+    fn value(self, period: &Period) -> Option<f64> {
+        match self {
+            Self::Failures => ratio(period.errors + period.unfinished, period.requests),
+            Self::Throughput => period.output_tokens_per_s,
+            Self::Goodput => period.goodput_ratio,
+            Self::TailLatency => period.ttft_p99_s,
+            Self::Tasks => Some(period.tasks_finished),
+            Self::TenantLatency => period.ttft_p90_s,
+        }
+    }
+
+    fn format(self, value: f64) -> String {
+        match self {
+            Self::Failures => format!("{:.1} % failed requests", 100.0 * value),
+            Self::Throughput => format!("{value:.1} output tokens/s"),
+            Self::Goodput => format!("{:.1} % goodput", 100.0 * value),
+            Self::TailLatency => format!("{value:.2} s p99 TTFT"),
+            Self::Tasks => format!("{value:.0} finished tasks"),
+            Self::TenantLatency => format!("{value:.2} s p90 TTFT"),
+        }
+    }
+}
+
+/// One measure in Covey's run and in a twin run.
+#[derive(Clone, Debug, Serialize)]
+pub struct Gap {
+    /// How the twin run differs.
+    pub twin: Twin,
+    /// What was measured.
+    pub measure: Measure,
+    /// The workload's name or number, or `None` for all clients.
+    pub workload: Option<String>,
+    /// The value in Covey's run.
+    pub covey: f64,
+    /// The value in the twin run.
+    pub other: f64,
+    /// How much worse Covey's value is, as a multiple of the tolerance. It is negative if Covey's value is better.
+    pub severity: f64,
+}
+
+impl Gap {
+    /// Compares the results of a scenario with those of its twin, and returns the worst gap first.
+    pub(super) fn all(scenario: &Scenario, twin: Twin, [covey, other]: [&Results; 2]) -> Vec<Self> {
+        let whole = |measure| Self::new(twin, measure, None, [&covey.whole, &other.whole]);
+        let by_workload = |measure| Self::by_workload(twin, measure, [covey, other]);
+
+        let serving = scenario.plan.serving.as_ref();
+        let has_tenants = scenario.plan.has_several_tenants();
+        let is_other_method = matches!(twin, Twin::Method(_));
+        let counts_failures = !has_repeated_failures(scenario, &other.whole);
+
+        let mut gaps = Vec::from_iter(whole(Measure::Throughput));
+        if counts_failures {
+            gaps.extend(whole(Measure::Failures));
+        }
+
+        if is_other_method && has_tenants {
+            // Fair queueing and priorities let some tenants wait for the sake of others. That is a trade-off as long as
+            // one tenant gains, so only the tenant that fares best counts.
+            let latencies = by_workload(Measure::TenantLatency);
+            gaps.extend(latencies.into_iter().min_by(Self::by_severity));
+        } else {
+            gaps.extend(by_workload(Measure::Tasks));
+            if counts_failures {
+                gaps.extend(whole(Measure::Goodput));
+            }
+            if has_tenants {
+                gaps.extend(by_workload(Measure::TenantLatency));
+            }
+
+            // In an overload, admission control trades tail latency for throughput.
+            let is_traded = is_other_method
+                && serving.is_some_and(|serving| serving.admission_control)
+                && other.whole.goodput_ratio < Some(scenario.slo.target);
+            if !is_traded {
+                gaps.extend(whole(Measure::TailLatency));
+            }
+        }
+
+        gaps.sort_by(|left, right| right.by_severity(left));
+        gaps
+    }
+
+    /// Compares one measure in each workload.
+    fn by_workload(twin: Twin, measure: Measure, [covey, other]: [&Results; 2]) -> Vec<Self> {
+        let mut gaps = Vec::new();
+        for (index, (own, others)) in covey.workloads.iter().zip(&other.workloads).enumerate() {
+            let name = if own.name.is_empty() {
+                index.to_string()
+            } else {
+                own.name.clone()
+            };
+            let periods = [&own.whole, &others.whole];
+            gaps.extend(Self::new(twin, measure, Some(name), periods));
+        }
+        gaps
+    }
+
+    fn new(
+        twin: Twin,
+        measure: Measure,
+        workload: Option<String>,
+        periods: [&Period; 2],
+    ) -> Option<Self> {
+        let covey = measure.value(periods[0])?;
+        let other = measure.value(periods[1])?;
+
+        Some(Self {
+            twin,
+            measure,
+            workload,
+            covey,
+            other,
+            severity: measure.shortfall(covey, other)? / measure.tolerance(),
+        })
+    }
+
+    /// Returns whether Covey's clients fared worse than the tolerance allows.
+    #[must_use]
+    pub fn is_loss(&self) -> bool {
+        self.severity > 1.0
+    }
+
+    /// Orders gaps from the one in which Covey did best to the one in which it did worst.
+    #[must_use]
+    pub fn by_severity(&self, other: &Self) -> Ordering {
+        self.severity.total_cmp(&other.severity)
+    }
+}
+
+/// Returns whether even the twin has an outage that closed-loop clients run into again and again. The number of failures
+/// then only shows how quickly they failed, so the completed requests must decide.
+fn has_repeated_failures(scenario: &Scenario, twin: &Period) -> bool {
+    let mut workloads = scenario.plan.traffic().into_iter();
+    workloads.any(|traffic| matches!(traffic.arrivals, Arrivals::Clients { .. }))
+        && Measure::Failures.value(twin) > Some(Measure::Failures.tolerance())
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.measure.format(self.covey))?;
+        if let Some(workload) = &self.workload {
+            write!(f, " in workload {workload}")?;
+        }
+        write!(
+            f,
+            ", against {} with {}",
+            self.measure.format(self.other),
+            self.twin
+        )
+    }
+}
