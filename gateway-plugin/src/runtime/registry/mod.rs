@@ -339,14 +339,15 @@ fn is_wanted(config: &Config, spec: &WorkerSpec) -> bool {
     is_zone_listed(config, spec) && !conflicts(&config.workers, spec)
 }
 
-/// Returns whether the configuration lets this gateway send requests to the worker's zone. An unset zone matches every
-/// zone.
+/// Returns whether the configuration lets this gateway send requests to the worker's zone. A worker without a zone is
+/// allowed everywhere. A gateway without a zone gets no such exception, or a forgotten setting would let its prompts go
+/// to any zone.
 fn is_zone_listed(config: &Config, spec: &WorkerSpec) -> bool {
     let Some(zone) = &spec.zone else {
         return true;
     };
 
-    let is_local = config.mesh.zone.as_ref().is_none_or(|own| own == zone);
+    let is_local = config.mesh.zone == spec.zone;
     let has_worker = config.workers.iter().any(|listed| listed.zone == spec.zone);
     is_local || has_worker || config.allowed_zones.contains(zone)
 }
