@@ -259,6 +259,21 @@ tests:
       - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
     promql_expr_test:
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyNoWorker", severity="critical"}', value: 1}, {labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}]}
+  - name: a cut explains the workers behind it, even at a gateway that does not know of the cut
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="partition", severity="critical"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="gateway_silent", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="c", kind="worker_down", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyPartition", severity="critical"}', value: 1}]}
+  - name: a cut does not hide a dead worker on the near side
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="partition", severity="critical"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyPartition", severity="critical"}', value: 1}, {labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}]}
   - name: an incident of another mesh explains nothing
     interval: 1m
     input_series:

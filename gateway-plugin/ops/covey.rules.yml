@@ -82,6 +82,9 @@ groups:
       # When a model loses all its workers, gateways stop listing them individually. Any workers still listed serve another model.
       - record: covey:incidents_beside_outage:max
         expr: max by (job, kind) (covey_incident_active > 0 and on (job, instance) covey_incident_active{kind="no_worker"} > 0)
+      # A gateway that sees a cut stops listing the workers behind it. Any workers that it still lists have a fault of their own.
+      - record: covey:incidents_beside_cut:max
+        expr: max by (job, kind) (covey_incident_active > 0 and on (job, instance) covey_incident_active{kind=~"partition|gateway_silent|pair_cut"} > 0)
       - alert: CoveyNoWorker
         expr: covey:incidents:max{kind="no_worker"}
         for: 15s
@@ -360,8 +363,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: worker discovery is failing"
-          description: "The last known workers keep serving requests. New workers receive no traffic."
-          action: "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions."
+          description: "A lookup fails, or finds addresses outside engines.allowed_networks. New workers receive no traffic."
+          action: "`covey status` shows the error or the refused addresses. Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions."
           runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
           where: *where
           since: *since
@@ -402,8 +405,13 @@ groups:
           where: *where
           since: *since
       - alert: CoveyWorkerDown
+        # A gateway that has started during a cut does not know of it, and takes the workers behind it for dead.
         expr: >-
-          covey:incidents:max{kind="worker_down"}
+          (
+            covey:incidents:max{kind="worker_down"}
+            unless on (job) covey:incidents:max{kind=~"partition|gateway_silent|pair_cut"}
+            or covey:incidents_beside_cut:max{kind="worker_down"}
+          )
           unless on (job) covey:incidents:max{kind=~"no_worker|requests_failing"}
           or covey:incidents_beside_outage:max{kind="worker_down"}
         for: 2m

@@ -6,7 +6,7 @@
 //!
 //! The *viewer* is the gateway that builds the snapshot. The simulator can also build snapshots without a viewer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::RoutingStats;
@@ -18,7 +18,7 @@ use super::convergence::{mesh_out_of_sync_reason, out_of_sync_reason};
 use super::findings::links::Links;
 use super::findings::surges::{ChangedLimits, Surges};
 use super::findings::symptoms::PoolSymptoms;
-use super::findings::{Finding, clashes, replicas, reported, settings};
+use super::findings::{Finding, ZonePath, clashes, replicas, reported, settings};
 use super::incident::Incident;
 use super::incident_kind::IncidentKind;
 use super::models::ModelView;
@@ -76,6 +76,22 @@ impl Evidence<'_> {
             .filter(move |(_, worker)| worker.state == Some(state))
             .map(|(id, _)| id)
     }
+
+    /// Returns the paths on which the viewer reaches at least one worker.
+    fn working_paths(&self) -> BTreeSet<ZonePath> {
+        let Some(viewer) = self.viewer else {
+            return BTreeSet::new();
+        };
+
+        let reached = self
+            .workers
+            .values()
+            .filter(|worker| worker.up == Some(true));
+        reached
+            .filter_map(|worker| worker.zone.as_deref())
+            .map(|zone| ZonePath::new(viewer.status.zone.as_deref(), zone))
+            .collect()
+    }
 }
 
 /// Tracks incidents and verdicts from one snapshot to the next.
@@ -121,7 +137,15 @@ impl Assessor {
 
         findings.append(&mut self.traffic.findings);
         findings.extend(clashes::finding(&self.traffic.results.worker_lists));
-        findings.extend(mesh_findings(evidence, out_of_sync.as_deref()));
+
+        // If some of a zone's workers respond, only the mesh is affected, which does not explain its dead workers.
+        let working_paths = evidence.working_paths();
+        for mut finding in mesh_findings(evidence, out_of_sync.as_deref()) {
+            finding
+                .failed_paths
+                .retain(|path| !working_paths.contains(path));
+            findings.push(finding);
+        }
 
         // A mesh problem rules out "converged" even before it becomes an incident.
         if out_of_sync.is_none() {

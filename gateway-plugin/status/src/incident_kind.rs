@@ -143,7 +143,8 @@ incident_kinds! {
         "If a gateway should run there, start it, and allow inbound UDP traffic to that address. Otherwise, remove the address from `--mesh-seeds` or from DNS.",
     ));
 
-    /// Service discovery is failing. Subject: the service. Detail: the error.
+    /// Service discovery is failing. Subject: the service. Detail: the error. If the service leads outside the allowed
+    /// networks, names and count are the refused addresses instead.
     DiscoveryFailed = warning(TRANSIENT_MS).reported(discovery_failed);
 
     /// A gateway's clock is ahead of or behind those of its peers.
@@ -160,6 +161,7 @@ incident_kinds! {
     ));
 
     /// Workers became unreachable, or failed to start in time. Subject: their model. Names and count: the workers.
+    /// Detail, for this kind only: their zone, if any. Each zone is a separate problem.
     WorkerDown = warning(REPORTED_MS).reported(|reports| Text::new(
         format!("{} {} down", reports.workers_phrase(), plural(reports.count, "is", "are")),
         "Requests in flight there may hang or fail. New ones go to the other workers, which recompute their prompts.",
@@ -362,6 +364,12 @@ pub fn problem(kind: IncidentKind, subject: &str, names: &[String], detail: &str
     }
 }
 
+/// Returns the zone of a problem's workers, if the problem states one.
+pub(crate) fn worker_zone(problem: &Problem) -> Option<&str> {
+    let has_zone = problem.kind == IncidentKind::WorkerDown.name() && !problem.detail.is_empty();
+    has_zone.then_some(problem.detail.as_str())
+}
+
 /// The properties of one incident kind.
 struct Definition {
     severity: Severity,
@@ -424,6 +432,17 @@ fn no_worker(reports: &Reports<'_>) -> Text {
 
 fn discovery_failed(reports: &Reports<'_>) -> Text {
     let service = reports.subject;
+    if !reports.names.is_empty() {
+        return Text::new(
+            format!(
+                "Worker discovery for {service} found {}, outside `engines.allowed_networks`",
+                reports.name_list()
+            ),
+            "The refused addresses receive no requests. The service's other workers, if any, keep serving.",
+            "Check why the service leads there, such as a DNS failover. If prompts may go there, add the network to `engines.allowed_networks`, and reload.",
+        );
+    }
+
     let error = reports.detail;
     Text::new(
         format!("Worker discovery for {service} failed: {error}"),

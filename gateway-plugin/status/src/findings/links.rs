@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Finding, OUT_OF_SYNC_EFFECT, Text};
+use super::{Finding, OUT_OF_SYNC_EFFECT, Text, ZonePath};
 use crate::convergence::lag_ms_max;
 use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
@@ -164,6 +164,19 @@ impl<'a> Links<'a> {
         ))
     }
 
+    /// Returns the paths in both directions between two gateways' zones. There are none unless the zones differ.
+    fn paths_between(&self, one: usize, other: usize) -> Vec<ZonePath> {
+        match [one, other].map(|index| self.rows[index].zone.as_deref()) {
+            [Some(here), Some(there)] if here != there => {
+                vec![
+                    ZonePath::new(Some(here), there),
+                    ZonePath::new(Some(there), here),
+                ]
+            }
+            _ => Vec::new(),
+        }
+    }
+
     fn is_any_running(&self, gateways: &[usize]) -> bool {
         gateways.iter().any(|index| self.has_fresh_report[*index])
     }
@@ -209,6 +222,12 @@ impl<'a> Links<'a> {
             let summary = &mut finding.text.summary;
             *summary = format!("{zones}. {summary}");
             finding.text.action = format!("{CHECK_NETWORK} {CHECK_ZONE}");
+
+            for &near in &self.reachable {
+                for &far in &unreachable {
+                    finding.failed_paths.extend(self.paths_between(near, far));
+                }
+            }
         }
 
         // A partition can look like individual failures as it begins or heals, so both are tracked as one incident.
@@ -273,6 +292,7 @@ impl<'a> Links<'a> {
     /// Reports the pairs of reachable gateways, if any, whose direct link is down in either direction.
     fn find_partitioned_pairs(&self) -> Option<Finding> {
         let mut pairs = Vec::new();
+        let mut failed_paths = BTreeSet::new();
         let mut longest_ms = 0;
         for &one in &self.reachable {
             for &other in self.reachable.range(one + 1..) {
@@ -281,6 +301,7 @@ impl<'a> Links<'a> {
                         "{} ↔ {}",
                         self.rows[one].name, self.rows[other].name
                     ));
+                    failed_paths.extend(self.paths_between(one, other));
                     longest_ms = longest_ms.max(down_ms);
                 }
             }
@@ -295,6 +316,7 @@ impl<'a> Links<'a> {
         let mut finding = Finding::new(IncidentKind::PairCut, "", list(&pairs), text);
         // In a rolling restart, the links of one gateway after another are briefly down.
         finding.parts = pairs.into_iter().collect();
+        finding.failed_paths = failed_paths;
         Some(finding.with_duration(longest_ms))
     }
 }

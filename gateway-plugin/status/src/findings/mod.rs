@@ -57,6 +57,25 @@ pub(super) struct Finding {
     /// The names of the independent faults that this finding combines, if any. It only becomes an incident if one of
     /// them persists.
     pub(super) parts: BTreeSet<String>,
+    /// The paths that a cut has severed, or those on which gateways fail to reach workers. Empty without zones.
+    pub(super) failed_paths: BTreeSet<ZonePath>,
+}
+
+/// The network path from the gateways of one zone to another zone, or to their own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ZonePath {
+    /// `None` for gateways without a zone.
+    from: Option<String>,
+    to: String,
+}
+
+impl ZonePath {
+    pub(super) fn new(from: Option<&str>, to: &str) -> Self {
+        Self {
+            from: from.map(str::to_owned),
+            to: to.to_owned(),
+        }
+    }
 }
 
 impl Finding {
@@ -71,6 +90,7 @@ impl Finding {
             is_due_to_mispredictions: false,
             workers: Vec::new(),
             parts: BTreeSet::new(),
+            failed_paths: BTreeSet::new(),
             text,
         }
     }
@@ -116,6 +136,10 @@ impl Finding {
             (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
             // The address of a gateway that is known to be unreachable does not answer either.
             (Partition | GatewaySilent | PairCut, SeedUnreachable) => true,
+            // Workers that only look down from the other side of a cut are probably running.
+            (Partition | GatewaySilent | PairCut, WorkerDown) => {
+                !other.failed_paths.is_empty() && other.failed_paths.is_subset(&self.failed_paths)
+            }
             // One gateway may notice mispredicted cache hits before its self-check fails like those of its peers.
             (SelfCheckFailed, PredictionsWrong) => self.subject == other.subject,
             (IncidentKind::CacheHitsLost, PredictionsWrong) => is_same_pool,

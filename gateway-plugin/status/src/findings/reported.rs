@@ -1,25 +1,43 @@
 //! Deduplicates the problems that gateways detect locally and report to their peers.
 //!
 //! Each problem has a kind and a *subject*, such as a model name. All reports with the same kind and subject become one
-//! finding, so a dead worker is one incident rather than one per gateway.
+//! finding, so a dead worker is one incident rather than one per gateway. Dead workers in different zones are separate
+//! findings, because they can have different causes.
 
 use std::collections::BTreeMap;
 
-use super::Finding;
-use crate::incident_kind::IncidentKind;
+use super::{Finding, ZonePath};
+use crate::incident_kind::{IncidentKind, worker_zone};
 use crate::reports::{Reporter, Reports};
 use crate::text::{list, model_phrase, plural};
+
+/// What the reports of one problem have in common.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ProblemKey<'a> {
+    kind: IncidentKind,
+    subject: &'a str,
+    /// The zone of the affected workers, if the problem states one.
+    zone: Option<&'a str>,
+}
 
 /// Returns one finding for each distinct problem that the gateways report.
 pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
     let problems = group_problems(reporters);
     let discovery_failure = problems
         .iter()
-        .find(|((kind, _), _)| *kind == IncidentKind::DiscoveryFailed)
-        .and_then(|((kind, _), reports)| kind.text(reports));
+        .find(|(key, _)| key.kind == IncidentKind::DiscoveryFailed)
+        .and_then(|(key, reports)| key.kind.text(reports));
 
     let mut findings = Vec::new();
-    for (&(kind, subject), reports) in &problems {
+    for (
+        &ProblemKey {
+            kind,
+            subject,
+            zone,
+        },
+        reports,
+    ) in &problems
+    {
         let Some(mut text) = kind.text(reports) else {
             continue;
         };
@@ -35,7 +53,7 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
             // If some gateways still have workers, say which ones are affected.
             if reports.gateways.len() < reporters.len() {
                 let effect = text.effect.trim_end_matches('.');
-                text.effect = format!("{effect} at {}.", list(&reports.gateways));
+                text.effect = format!("{effect} at {}.", describe_gateways(reports));
             }
         }
 
@@ -44,25 +62,48 @@ pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
         if reports.names.len() == reports.count {
             finding.workers = reports.names.iter().map(ToString::to_string).collect();
         }
+        if let Some(zone) = zone {
+            finding.dedup_key = format!("{} in {zone}", finding.dedup_key);
+            let gateway_zones = reports.gateway_zones.iter();
+            finding.failed_paths = gateway_zones
+                .map(|from| ZonePath::new(*from, zone))
+                .collect();
+        }
         findings.push(finding.with_duration(reports.duration_ms));
     }
     findings
 }
 
-/// Groups problems by kind and subject. Unknown kinds, which a newer gateway may report, are skipped.
-fn group_problems<'a>(
-    reporters: &[Reporter<'a>],
-) -> BTreeMap<(IncidentKind, &'a str), Reports<'a>> {
-    let mut grouped: BTreeMap<(IncidentKind, &str), Reports<'_>> = BTreeMap::new();
+/// Groups problems by kind, subject and zone. Unknown kinds, which a newer gateway may report, are skipped.
+fn group_problems<'a>(reporters: &[Reporter<'a>]) -> BTreeMap<ProblemKey<'a>, Reports<'a>> {
+    let mut grouped: BTreeMap<ProblemKey<'_>, Reports<'_>> = BTreeMap::new();
     for reporter in reporters {
         for problem in &reporter.stats.problems {
             if let Ok(kind) = problem.kind.parse() {
-                let reports = grouped.entry((kind, &problem.subject)).or_default();
-                reports.add(reporter.name, problem);
+                let key = ProblemKey {
+                    kind,
+                    subject: &problem.subject,
+                    zone: worker_zone(problem),
+                };
+                grouped.entry(key).or_default().add(reporter, problem);
             }
         }
     }
     grouped
+}
+
+/// Names the gateways that report a problem, and their zones if all have one, for example "gw-0, gw-1 in zone eu".
+fn describe_gateways(reports: &Reports<'_>) -> String {
+    let gateways = list(&reports.gateways);
+    let zones: Option<Vec<&str>> = reports.gateway_zones.iter().copied().collect();
+    match zones {
+        Some(zones) => format!(
+            "{gateways} in {} {}",
+            plural(zones.len(), "zone", "zones"),
+            list(&zones)
+        ),
+        None => gateways,
+    }
 }
 
 /// Says what a problem affects and who reports it, for example "w0, w1, seen from all 4 gateways".

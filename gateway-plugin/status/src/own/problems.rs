@@ -12,7 +12,7 @@ use covey_mesh::status::Status;
 use covey_router::{Instant, Router};
 
 use super::workers::WorkerProblems;
-use crate::incident_kind::{IncidentKind, problem};
+use crate::incident_kind::{IncidentKind, problem, worker_zone};
 
 /// How long a one-off event, such as a dropped update, keeps being reported as a problem.
 const RECENT: Duration = Duration::from_secs(60);
@@ -20,8 +20,8 @@ const RECENT: Duration = Duration::from_secs(60);
 /// Detects the local gateway's problems, and tracks how long each has lasted.
 #[derive(Debug, Default)]
 pub struct LocalProblems {
-    /// When each current problem started on the router's clock, keyed by kind and subject.
-    first_seen: BTreeMap<(String, String), Instant>,
+    /// When each current problem started on the router's clock, keyed by kind, subject and zone.
+    first_seen: BTreeMap<(String, String, Option<String>), Instant>,
     workers: WorkerProblems,
     lost_placements: RecentIncrease,
 }
@@ -62,7 +62,8 @@ impl LocalProblems {
     fn set_durations(&mut self, problems: &mut [Problem], now: Instant) {
         let previous = std::mem::take(&mut self.first_seen);
         for problem in problems {
-            let key = (problem.kind.to_string(), problem.subject.to_string());
+            let zone = worker_zone(problem).map(str::to_owned);
+            let key = (problem.kind.to_string(), problem.subject.to_string(), zone);
             let since = previous.get(&key).copied().unwrap_or(now);
             problem.for_ms = (now - since).as_millis() as u64;
             self.first_seen.insert(key, since);

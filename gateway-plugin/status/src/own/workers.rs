@@ -143,7 +143,9 @@ impl WorkerProblems {
                 Err(Ineligible::Down)
                     if worker.health().was_up() || self.is_overdue(router, id) =>
                 {
-                    group.down.push(id.to_string())
+                    let zone = worker.zone().map(|zone| zone.to_string());
+                    let down = group.down_by_zone.entry(zone.unwrap_or_default());
+                    down.or_default().push(id.to_string());
                 }
                 Err(Ineligible::Stalled) => group.stalled.push(id.to_string()),
                 Err(_) => {}
@@ -157,7 +159,8 @@ impl WorkerProblems {
 #[derive(Default)]
 struct GroupHealth {
     has_usable_worker: bool,
-    down: Vec<String>,
+    /// Workers that are down. The empty name stands for those without a zone.
+    down_by_zone: BTreeMap<String, Vec<String>>,
     /// Workers that have requests but make no progress.
     stalled: Vec<String>,
     /// Workers that reject the gateway's API key.
@@ -180,14 +183,19 @@ impl GroupHealth {
         if self.has_usable_worker {
             return None;
         }
-        let failed = [&self.down[..], &self.stalled[..]].concat();
+        let down = self.down_by_zone.values().flatten();
+        let failed: Vec<String> = down.chain(&self.stalled).cloned().collect();
         problem_if_any(IncidentKind::NoWorker, model, &failed)
     }
 
-    /// Returns one problem for each way in which workers have failed.
-    fn failures(&self, model: &str) -> impl Iterator<Item = Problem> + use<> {
-        let problems = [
-            problem_if_any(IncidentKind::WorkerDown, model, &self.down),
+    /// Returns one problem for each way in which workers have failed. Workers that are down are reported by zone.
+    fn failures(&self, model: &str) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (zone, workers) in &self.down_by_zone {
+            problems.push(problem(IncidentKind::WorkerDown, model, workers, zone));
+        }
+
+        let other_failures = [
             problem_if_any(IncidentKind::WorkerStalled, model, &self.stalled),
             problem_if_any(IncidentKind::WorkerUnauthorized, model, &self.unauthorized),
             self.defect.map(|defect| {
@@ -200,7 +208,8 @@ impl GroupHealth {
             }),
             problem_if_any(IncidentKind::ProbesBlocked, model, &self.blocked),
         ];
-        problems.into_iter().flatten()
+        problems.extend(other_failures.into_iter().flatten());
+        problems
     }
 
     fn mispredictions(&self, model: &str) -> Option<Problem> {
