@@ -188,7 +188,11 @@ impl Traffic {
 
         // When scaling in, a slow worker should be the first to go.
         let slow = slow_workers(results, workers);
-        if let (Some(headroom), Some(worker)) = (&mut pool.headroom, slow.first()) {
+        let removable = removable_workers(workers);
+        let first_to_go = slow
+            .iter()
+            .find(|slow| removable.iter().any(|worker| worker.id == slow.id));
+        if let (Some(headroom), Some(worker)) = (&mut pool.headroom, first_to_go) {
             headroom.cheapest_worker = Some(worker.id.to_owned());
         }
 
@@ -398,14 +402,34 @@ fn estimate_headroom(
     Some(headroom)
 }
 
+/// Returns the workers that scaling in may remove: all but the last one of the pool, and the last one of each zone. A
+/// zone's last worker carries all of its traffic, so it may look slow or useless only because it is overloaded.
+fn removable_workers<'a>(workers: &[&'a WorkerView]) -> Vec<&'a WorkerView> {
+    if workers.len() <= 1 {
+        return Vec::new();
+    }
+
+    let mut zone_sizes: BTreeMap<&str, usize> = BTreeMap::new();
+    for zone in workers.iter().filter_map(|worker| worker.zone.as_deref()) {
+        *zone_sizes.entry(zone).or_default() += 1;
+    }
+
+    let mut removable = workers.to_vec();
+    removable.retain(|worker| {
+        worker
+            .zone
+            .as_deref()
+            .is_none_or(|zone| zone_sizes[zone] > 1)
+    });
+    removable
+}
+
 /// Picks the worker to remove when scaling in. Prefers a failing one, then the one with the fewest cache hits, and then
 /// the one with the fewest requests in flight. Only workers that do both prefill and decode are considered.
 fn cheapest_to_remove(results: &Results, workers: &[&WorkerView]) -> Option<String> {
-    if workers.len() <= 1 {
-        return None;
-    }
-
-    let candidates = workers.iter().filter(|worker| worker.role == "both");
+    let candidates = removable_workers(workers)
+        .into_iter()
+        .filter(|worker| worker.role == "both");
     let cheapest = candidates.min_by_key(|worker| {
         let counts = results
             .workers

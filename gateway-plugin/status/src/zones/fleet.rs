@@ -99,6 +99,7 @@ impl Fleet {
 
             added.push(WorkerView {
                 id: worker.entry.id.to_string(),
+                zone: worker.entry.zone.as_deref().map(str::to_owned),
                 role: worker.entry.role.to_string(),
                 requests: worker.requests,
                 ..WorkerView::default()

@@ -199,6 +199,91 @@ fn a_zone_that_is_cut_off_is_named_on_both_sides() {
     }
 }
 
+/// Makes gateways report that workers are down. All of them are in the zone with which the first ID starts.
+fn report_down(rig: &mut Rig, gateways: &[usize], ids: &[&str]) {
+    let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
+    let down = crate::own::problem(IncidentKind::WorkerDown, "m", &names, zone_of(ids[0]));
+    for &gateway in gateways {
+        rig.stats[gateway].problems.push(down.clone());
+    }
+}
+
+/// Makes the viewer list a worker that passes its health checks.
+fn list_reachable(rig: &mut Rig, id: &str) {
+    rig.set_worker(id, WorkerState::Up);
+    let view = rig.workers.get_mut(&worker(id)).expect("it is listed");
+    view.zone = Some(zone_of(id).to_owned());
+    view.up = Some(true);
+}
+
+fn kinds(snapshot: &MeshSnapshot) -> Vec<&str> {
+    listed(snapshot).into_iter().map(|(kind, _)| kind).collect()
+}
+
+#[test]
+fn a_cut_explains_the_workers_behind_it_but_no_others() {
+    let mut rig = zoned();
+    rig.cut(&[US, US + 1], &[EU, EU + 1, ASIA]);
+    // A report names only the first few workers.
+    let behind_cut = ["us-0", "us-1", "us-2", "us-3", "us-4", "us-5"];
+    report_down(&mut rig, &[EU, EU + 1, ASIA], &behind_cut);
+    assert_eq!(kinds(rig.run(30)), ["partition"]);
+
+    report_down(&mut rig, &[EU, EU + 1], &["eu-1"]);
+    let snapshot = rig.run(10);
+    assert_eq!(kinds(snapshot), ["partition", "worker_down"]);
+    assert_eq!(
+        snapshot.incidents[1].summary,
+        "1 worker of model m in zone eu is down"
+    );
+}
+
+#[test]
+fn a_cut_between_two_of_three_zones_explains_workers_until_their_own_zone_misses_them() {
+    let mut rig = zoned();
+    rig.cut(&[US, US + 1], &[ASIA]);
+    list_reachable(&mut rig, "us-0");
+    report_down(&mut rig, &[ASIA], &["us-0"]);
+    assert_eq!(kinds(rig.run(30)), ["pair_cut"]);
+
+    report_down(&mut rig, &[US], &["us-0"]);
+    assert_eq!(kinds(rig.run(10)), ["pair_cut", "worker_down"]);
+}
+
+#[test]
+fn silent_gateways_do_not_hide_a_dead_worker_in_a_zone_that_can_be_reached() {
+    let mut rig = zoned();
+    rig.cut(&[US, US + 1], &[EU, EU + 1, ASIA]);
+    list_reachable(&mut rig, "us-0");
+    report_down(&mut rig, &[EU, EU + 1], &["us-1"]);
+    assert_eq!(kinds(rig.run(30)), ["partition", "worker_down"]);
+}
+
+#[test]
+fn a_zone_whose_workers_have_died_is_named() {
+    let mut rig = zoned();
+    report_down(&mut rig, &[EU, US], &["us-0", "us-1"]);
+    let summary = &rig.run(10).incidents[0].summary;
+    assert_eq!(summary, "2 workers of model m in zone us are down");
+
+    // Gateways that list no other zone are left without workers.
+    rig.report_problem(&[US, US + 1], "no_worker", "m", &["us-0", "us-1"]);
+    let effect = &rig.run(10).incidents[0].effect;
+    assert!(effect.ends_with("at gw-2, gw-3 in zone us."), "{effect}");
+}
+
+#[test]
+fn the_last_worker_of_a_zone_is_never_the_cheapest_to_remove() {
+    let mut rig = zoned();
+    let flows = [(EU, "eu-0", 2), (EU, "eu-1", 2), (US, "us-0", 2)];
+    let first_token_ms = |id: &str| if id == "us-0" { 1_500 } else { 50 };
+    let snapshot = serve_with(&mut rig, &["eu-0", "eu-1", "us-0"], &flows, first_token_ms);
+    assert_eq!(kinds(&snapshot), ["worker_slow"]);
+
+    let headroom = snapshot.models[0].headroom.as_ref().expect("an estimate");
+    assert_eq!(headroom.cheapest_worker.as_deref(), Some("eu-0"));
+}
+
 #[test]
 fn worker_lists_may_differ_between_zones_but_not_within_one() {
     let with = |setting: &str, values: [&str; 5]| {
