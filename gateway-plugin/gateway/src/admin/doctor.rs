@@ -80,6 +80,7 @@ impl DoctorReport {
                 .collect(),
             warnings: warnings
                 .into_iter()
+                .chain(config.workers.refusal_warnings(&found))
                 .chain(config.workers.zone_clashes(&found))
                 .chain(gateway.lifecycle.refused_workers())
                 .chain(cache_size_warning(router))

@@ -47,12 +47,9 @@ impl LocalReporter {
             ));
         }
 
-        let failed = gateway.services.failed_lookups.current();
-        for (service, error) in &failed {
-            let kind = IncidentKind::DiscoveryFailed;
-            problems_found.push(problem(kind, &service.name, &[], error));
-        }
+        let failed = discovery_problems(gateway);
         let expects_workers = expects_workers(gateway, &failed);
+        problems_found.extend(failed.into_values());
 
         let setting = |(name, value): (&str, String)| (name.into(), sanitize_text(&value));
         let batches = gateway.telemetry.results.lock().batches(gateway.router());
@@ -89,6 +86,29 @@ impl LocalReporter {
         (has_stalled || has_panicked)
             .then(|| problem(IncidentKind::MeshThreadStalled, "", &[], cause))
     }
+}
+
+/// Returns a problem for each service that cannot be looked up, or that leads outside the allowed networks.
+fn discovery_problems(gateway: &Gateway) -> BTreeMap<Service, Problem> {
+    let kind = IncidentKind::DiscoveryFailed;
+    let config = gateway.config();
+    let refused = config
+        .workers
+        .refused_addresses(&gateway.services.found.lock());
+
+    let mut problems = BTreeMap::new();
+    for (service, addresses) in refused {
+        problems.insert(
+            service.clone(),
+            problem(kind, &service.name, &addresses, ""),
+        );
+    }
+    // A failed lookup takes precedence, because the refused addresses are then out of date.
+    for (service, error) in gateway.services.failed_lookups.current() {
+        let failure = problem(kind, &service.name, &[], &error);
+        problems.insert(service, failure);
+    }
+    problems
 }
 
 /// Returns a problem if the replica could not be saved to disk or restored from it.
@@ -143,7 +163,7 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
 
 /// Returns whether having no workers would be a problem, which is the case once discovery has failed or come back empty
 /// for every service.
-fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, String>) -> bool {
+fn expects_workers(gateway: &Gateway, failed: &BTreeMap<Service, Problem>) -> bool {
     let config = gateway.config();
     let found = gateway.services.found.lock();
     let found_no_workers = |service: &Service| {

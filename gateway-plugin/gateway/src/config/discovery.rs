@@ -2,13 +2,18 @@
 //!
 //! A *service* is a `[[workers]]` entry with `discover` set: a DNS name or Kubernetes object that resolves to several
 //! addresses. Each address becomes a worker that inherits the entry's settings.
+//!
+//! Whoever controls a service decides where prompts go, so a non-empty `engines.allowed_networks` restricts its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use covey::{ModelName, WorkerSpec, ZoneName};
+use covey_status::text::list;
+use ipnet::IpNet;
 use url::{Host, Url};
 
+use super::endpoint::endpoint;
 use super::error::ConfigError;
 use super::settings::{Discovery, EngineSettings, Settings, WorkerSettings};
 use super::{workers, zones};
@@ -52,6 +57,8 @@ pub struct WorkerList {
     static_workers: Vec<WorkerSettings>,
     services: Vec<(Service, WorkerSettings)>,
     engines: EngineSettings,
+    /// The parsed `engines.allowed_networks`.
+    pub(super) allowed_networks: Vec<IpNet>,
     has_remote_peers: bool,
 }
 
@@ -79,10 +86,16 @@ impl WorkerList {
             .map(|entry| Ok((parse_service(&entry)?, entry)))
             .collect::<Result<_, _>>()?;
 
+        let networks = settings.engines.allowed_networks.iter();
+        let allowed_networks = networks
+            .map(|text| parse_network(text))
+            .collect::<Result<_, _>>()?;
+
         Ok(Self {
             static_workers,
             services,
             engines: settings.engines.clone(),
+            allowed_networks,
             has_remote_peers,
         })
     }
@@ -135,6 +148,42 @@ impl WorkerList {
         Ok(names)
     }
 
+    /// Returns whether a discovered address may become a worker. Without allowed networks, every address may.
+    fn allows(&self, address: &SocketAddr) -> bool {
+        let ip = address.ip().to_canonical();
+        let networks = &self.allowed_networks;
+        networks.is_empty() || networks.iter().any(|network| network.contains(&ip))
+    }
+
+    /// Returns the discovered addresses outside the allowed networks, for each service that has any.
+    pub(crate) fn refused_addresses(&self, found: &Found) -> BTreeMap<&Service, Vec<String>> {
+        let mut refused = BTreeMap::new();
+        for service in self.services() {
+            let addresses = found.get(service).into_iter().flat_map(Addresses::keys);
+            let outside: Vec<String> = addresses
+                .filter(|address| !self.allows(address))
+                .map(ToString::to_string)
+                .collect();
+            if !outside.is_empty() {
+                refused.insert(service, outside);
+            }
+        }
+        refused
+    }
+
+    /// Returns a warning for each service that has found addresses outside the allowed networks.
+    pub(crate) fn refusal_warnings(&self, found: &Found) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (service, addresses) in self.refused_addresses(found) {
+            warnings.push(format!(
+                "the service {} leads outside engines.allowed_networks, so no requests go to {}",
+                service.name,
+                list(&addresses)
+            ));
+        }
+        warnings
+    }
+
     /// Returns a warning for each service that has found an address which an earlier entry lists in another zone.
     ///
     /// [`Self::with_discovered`] keeps the earlier entry. An error there would stop all discovery, although the clash
@@ -149,7 +198,8 @@ impl WorkerList {
         let mut warnings = Vec::new();
         for (service, entry) in &self.services {
             let mut clash = None;
-            for address in found.get(service).into_iter().flat_map(Addresses::keys) {
+            let addresses = found.get(service).into_iter().flat_map(Addresses::keys);
+            for address in addresses.filter(|address| self.allows(address)) {
                 let first = *first_entries.entry(address_url(address)).or_insert(entry);
                 if first.zone != entry.zone {
                     clash.get_or_insert((address, first));
@@ -170,8 +220,8 @@ impl WorkerList {
         warnings
     }
 
-    /// Returns the static workers, followed by one worker per discovered address. Duplicate addresses are skipped, and
-    /// workers that are not ready are marked as drained.
+    /// Returns the static workers, followed by one worker per discovered address. Addresses that are duplicates or
+    /// lie outside the allowed networks are skipped, and workers that are not ready are marked as drained.
     ///
     /// # Errors
     /// [`ConfigError`] if two workers conflict.
@@ -198,7 +248,7 @@ impl WorkerList {
                 previous = Some((ip, rank));
 
                 let url = address_url(address);
-                if !seen_urls.insert(url.clone()) {
+                if !self.allows(address) || !seen_urls.insert(url.clone()) {
                     continue;
                 }
                 if !state.is_ready {
@@ -235,7 +285,7 @@ impl WorkerList {
     /// Returns the workers that should replace those in `current`.
     ///
     /// Usually this is [`Self::with_discovered`]. But if no new worker could generate responses while a service is still waiting
-    /// for its first lookup, the current workers are kept.
+    /// for its first lookup, the current workers are kept, as far as the allowed networks permit.
     ///
     /// # Errors
     /// [`ConfigError`] if two workers conflict, or if all workers would be removed from the configuration.
@@ -254,7 +304,13 @@ impl WorkerList {
         let workers = self.with_discovered(found)?;
         let is_pending = self.services().any(|service| !found.contains_key(service));
         if is_pending && !workers.iter().any(|worker| worker.role.generates()) {
-            return Ok(current.workers.clone());
+            // The reload that has added the pending service may also have narrowed the allowed networks.
+            let mut kept = current.workers.clone();
+            kept.retain(|worker| {
+                let is_listed = workers.iter().any(|listed| listed.url == worker.url);
+                is_listed || endpoint(&worker.url).is_none_or(|address| self.allows(&address))
+            });
+            return Ok(kept);
         }
         Ok(workers)
     }
@@ -278,6 +334,15 @@ impl WorkerList {
         spec.zone = zones::parse("zone", zone)?;
         Ok(spec)
     }
+}
+
+/// Parses a network in CIDR notation, or a single IP address.
+fn parse_network(text: &str) -> Result<IpNet, ConfigError> {
+    let single = |_| text.parse::<IpAddr>().map(IpNet::from);
+    text.parse().or_else(single).map_err(|_| {
+        let problem = format!("{text:?} is not a network; for example, use 10.0.0.0/8");
+        ConfigError::new("engines.allowed_networks", problem)
+    })
 }
 
 /// Normalizes a worker URL. An invalid URL is returned unchanged and rejected later.

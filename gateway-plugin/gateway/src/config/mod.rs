@@ -25,7 +25,7 @@ mod workers;
 pub(crate) mod zones;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,6 @@ use covey::Transfer;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_mesh_net::StateConfig;
-use ipnet::IpNet;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
@@ -278,7 +277,7 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns the problems that do not stop the gateway: tokenizer warnings, unlikely zone settings, and a queue that
+    /// Returns the problems that do not stop the gateway: tokenizer warnings, incomplete zone settings, and a queue that
     /// an autoscaler may overlook.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
@@ -291,6 +290,7 @@ impl Config {
 
         let entries: Vec<_> = self.workers.entries().collect();
         warnings.extend(zones::warning(self.covey.mesh.zone.as_ref(), &entries));
+        warnings.extend(zones::missing_slo_warning(&self.covey, &entries));
 
         let has_admission_control = self.covey.admission_control.values().any(|is_on| *is_on);
         let has_several_tenants = self.keys.len() > 1 || self.tenant_header.is_some();
@@ -483,11 +483,9 @@ fn library_config(
 
     config.waiting_max = usize::try_from(limits.requests).unwrap_or(usize::MAX);
     config.queue_timeout = limits.queue_timeout;
-    config.allowed_networks = engines
+    config
         .allowed_networks
-        .iter()
-        .map(|text| network(text))
-        .collect::<Result<_, _>>()?;
+        .clone_from(&worker_list.allowed_networks);
     config.cold_start_timeout = limits.cold_start_timeout;
     config.first_token_timeout = limits.first_token_timeout;
     config.retry_started = limits.retry_started;
@@ -567,15 +565,6 @@ fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
         .clone()
         .filter(|dir| !dir.as_os_str().is_empty());
     Ok(dir.map(|dir| StateConfig { dir, interval }))
-}
-
-/// Parses a network in CIDR notation, or a single IP address.
-fn network(text: &str) -> Result<IpNet, ConfigError> {
-    let single = |_| text.parse::<IpAddr>().map(IpNet::from);
-    text.parse().or_else(single).map_err(|_| {
-        let problem = format!("{text:?} is not a network; for example, use 10.0.0.0/8");
-        ConfigError::new("engines.allowed_networks", problem)
-    })
 }
 
 /// Validates an entry of `allow_paths` and strips its trailing slashes.

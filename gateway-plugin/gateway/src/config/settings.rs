@@ -214,7 +214,8 @@ impl WorkerSettings {
 pub struct EngineSettings {
     /// File with the API key that the workers require.
     pub api_key_file: Option<PathBuf>,
-    /// Networks in which workers may be added at run time, such as `10.0.0.0/8`.
+    /// Networks in which workers may be added at run time, such as `10.0.0.0/8`. If there are any, they also restrict
+    /// discovered workers.
     pub allowed_networks: Vec<String>,
     /// KV cache size per worker, in tokens. Default: read from the worker's metrics.
     pub capacity_tokens: Option<u64>,

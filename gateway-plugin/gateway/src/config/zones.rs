@@ -4,6 +4,7 @@
 //! zone matches every zone, so a forgotten setting silently makes distant workers count as local.
 
 use covey::ZoneName;
+use covey_router::Slo;
 
 use super::error::ConfigError;
 use super::settings::WorkerSettings;
@@ -49,6 +50,32 @@ pub(super) fn warning(own: Option<&ZoneName>, entries: &[&WorkerSettings]) -> Op
     Some(format!(
         "no listed worker is in this gateway's zone {own}, so all requests go to other zones ({listed}); \
          if that is not intended, check the spelling of `zone` (--zone)"
+    ))
+}
+
+/// Returns a warning if requests can spill over to another zone, but no SLO says when they should.
+pub(super) fn missing_slo_warning(
+    config: &covey::Config,
+    entries: &[&WorkerSettings],
+) -> Option<String> {
+    let own = config.mesh.zone.as_ref()?;
+    let lists_other_zone = listed_zones(entries)
+        .iter()
+        .any(|zone| *zone != own.as_str());
+
+    // Spillover depends on the latency limits, so a target alone does not count.
+    let default_limits = Slo {
+        target: config.slo.target,
+        ..Slo::default()
+    };
+    let has_slo = config.slo != default_limits || !config.slo_by_model.is_empty();
+    if !lists_other_zone || has_slo {
+        return None;
+    }
+
+    Some(format!(
+        "no SLO is set, so requests stay in zone {own} even if its workers are slow and other zones are idle; \
+         set `ttft` and `tpot` under [slo]"
     ))
 }
 

@@ -111,7 +111,11 @@ impl Reloader {
         let _lock = self.source.lock();
         let config = self.config.load_full();
         let found = self.services.found.lock().clone();
-        for warning in config.workers.zone_clashes(&found) {
+        let refusals = config.workers.refusal_warnings(&found);
+        for warning in refusals
+            .into_iter()
+            .chain(config.workers.zone_clashes(&found))
+        {
             warn!("{warning}");
         }
 

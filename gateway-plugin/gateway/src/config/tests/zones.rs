@@ -67,6 +67,45 @@ fn discovered_workers_are_in_the_zone_of_their_service() {
 }
 
 #[test]
+fn allowed_networks_restrict_discovered_workers_but_not_listed_ones() {
+    let settings = "engines.allowed_networks = ['10.0.0.2']";
+    let config = with_workers(settings, &[EU_WORKER, US_SERVICE]).expect("valid");
+    let urls = |found: &Found| {
+        let workers = config.workers.with_discovered(found).expect("valid");
+        Vec::from_iter(workers.into_iter().map(|worker| worker.url))
+    };
+
+    let inside = found_everywhere(&config, 2);
+    assert_eq!(
+        urls(&inside),
+        ["http://10.0.0.1:8000", "http://10.0.0.2:8000"]
+    );
+    assert!(config.workers.refusal_warnings(&inside).is_empty());
+
+    let outside = found_everywhere(&config, 3);
+    assert_eq!(urls(&outside), ["http://10.0.0.1:8000"]);
+    contains(
+        &config.workers.refusal_warnings(&outside).concat(),
+        &["vllm.us", "10.0.0.3:8000", "engines.allowed_networks"],
+    );
+}
+
+#[test]
+fn narrower_networks_apply_while_a_new_service_is_pending() {
+    let mut old = with_workers("", &[US_SERVICE]).expect("valid");
+    let found = found_everywhere(&old, 3);
+    old.covey.workers = old.workers.with_discovered(&found).expect("valid");
+
+    let pending = "{ url = 'http://vllm.eu:8000', discover = 'dns', zone = 'eu' }";
+    for (network, kept) in [("10.0.0.0/8", 1), ("10.1.0.0/16", 0)] {
+        let settings = format!("engines.allowed_networks = ['{network}']");
+        let new = with_workers(&settings, &[pending]).expect("valid");
+        let workers = new.workers.replacing(&old.covey, &found).expect("valid");
+        assert_eq!(workers.len(), kept, "{network}");
+    }
+}
+
+#[test]
 fn the_summary_says_where_prompts_may_go() {
     let config = with_workers("zone = 'eu'", &[US_SERVICE, EU_WORKER]).expect("valid");
     contains(
@@ -115,6 +154,19 @@ fn only_unlikely_combinations_cause_a_warning() {
         &["http://10.0.0.3:8000 has no zone"],
     );
 
-    assert_eq!(warnings("zone = 'us'", &[EU_WORKER, US_SERVICE]), "");
+    for without_limits in ["zone = 'us'", "zone = 'us'\nslo.target = '99%'"] {
+        contains(
+            &warnings(without_limits, &[EU_WORKER, US_SERVICE]),
+            &["no SLO", "[slo]"],
+        );
+    }
+
+    for with_limits in [
+        "zone = 'us'\nslo.tpot = '50ms'",
+        "zone = 'us'\nslo.by_model.m.ttft = '1s'",
+    ] {
+        assert_eq!(warnings(with_limits, &[EU_WORKER, US_SERVICE]), "");
+    }
+    assert_eq!(warnings("zone = 'eu'", &[EU_WORKER]), "");
     assert_eq!(warnings("zone = 'eu'", &[plain]), "");
 }
