@@ -1,7 +1,7 @@
 //! Workers that are found in DNS.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use covey_mesh::input::UNTRACKED;
@@ -57,7 +57,8 @@ impl Dns {
     }
 }
 
-/// Returns the response to a query. One SRV target has no address. All other names have the address 127.0.0.1.
+/// Returns the response to a query. One SRV target has no address. All other names have the first worker's IPv4
+/// address, or else 127.0.0.1.
 fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
     let name = query[12..]
         .iter()
@@ -66,8 +67,12 @@ fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
         + 1;
     let question = &query[12..12 + name + 4];
     let kind = u16::from_be_bytes([question[name], question[name + 1]]);
+    let host = match workers.first().map(SocketAddr::ip) {
+        Some(IpAddr::V4(ip)) => ip.octets(),
+        Some(IpAddr::V6(_)) | None => [127, 0, 0, 1],
+    };
     let records: Vec<Vec<u8>> = match kind {
-        A if !question.starts_with(STALE) => vec![vec![127, 0, 0, 1]],
+        A if !question.starts_with(STALE) => vec![host.to_vec()],
         SRV => {
             let target = b"\x06engine\x04test\x00";
             let record = |worker: &SocketAddr| {

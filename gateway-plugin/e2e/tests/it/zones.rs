@@ -1,6 +1,9 @@
 //! One mesh of gateway processes across three zones, which are 100 ms apart.
 
+mod boundaries;
 mod fleet;
+mod guide;
+mod incidents;
 mod network;
 mod watch;
 
