@@ -72,7 +72,7 @@ pub struct Tuning {
     /// starvation.
     pub turn_share: f64,
     /// The target queueing delay inside an engine when there are several tenants, in milliseconds. Fair queueing cannot
-    /// reorder requests there.
+    /// reorder requests there. One engine step is tolerated even if it takes longer.
     pub engine_wait_ms: f64,
     /// The target TPOT at the workers reserved for low-usage tenants, in milliseconds. A typical SLO is 50.
     pub reserve_token_ms: f64,

@@ -124,6 +124,7 @@ impl World {
 
         self.check_future_timestamps(slot_index);
         self.check_reports(slot_index);
+        self.check_bounds(slot_index);
 
         if self.is_expansion_due() {
             self.ops_at_expansion = self.oracle.written();
@@ -153,41 +154,42 @@ impl World {
 
         for slot_index in 0..self.slots.len() {
             self.check_future_timestamps(slot_index);
-            self.check_consistency(slot_index);
         }
 
         if self.options.checks > Checks::Digests {
             self.check_nodes(&distinct);
-            // Equal replicas can have different indexes.
+            // Equal replicas can have different logs, counts and indexes.
             for slot_index in 0..self.slots.len() {
+                self.check_bounds(slot_index);
+                self.check_consistency(slot_index);
                 self.check_predictions(slot_index);
             }
         }
     }
 
-    /// Checks that a node stays within its memory bounds (I9), and that its incrementally maintained digests and counts
-    /// match a full recomputation.
-    fn check_consistency(&mut self, slot_index: usize) {
-        if self.options.checks <= Checks::Digests {
-            return;
-        }
+    /// Checks that a node stays within its memory bounds (I9).
+    fn check_bounds(&mut self, slot_index: usize) {
         let slot = &self.slots[slot_index];
         let Some(node) = &slot.node else { return };
 
-        let mut violations = invariants::check_bounds(
-            slot.name.as_str(),
-            node,
-            &self.bounds,
-            slot.log_growth.recent(),
-        );
+        let log_growth = slot.log_growth.recent();
+        let violations =
+            invariants::check_bounds(slot.name.as_str(), node, &self.bounds, log_growth);
+        self.outcome.violations.extend(violations);
+    }
+
+    /// Checks that a node's incrementally maintained digests and counts match a full recomputation.
+    fn check_consistency(&mut self, slot_index: usize) {
+        let slot = &self.slots[slot_index];
+        let Some(node) = &slot.node else { return };
+
         if !node.replica().is_consistent() {
             let message = format!(
                 "{}: an incremental digest or count differs from a recomputed one",
                 slot.name
             );
-            violations.push(Violation::new("I1", message));
+            self.report_violation("I1", message);
         }
-        self.outcome.violations.extend(violations);
     }
 
     /// Expands the given nodes' replicas and compares every block with the oracle and the engines' real caches.

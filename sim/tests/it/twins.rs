@@ -31,6 +31,37 @@ fn waiting_next_to_an_empty_cache_is_a_loss_that_reruns_confirm() {
 }
 
 #[test]
+fn neither_a_second_tenant_nor_the_order_of_methods_hides_a_loss() {
+    let text = r#"
+        admission_control = true
+        compare = ["least-connections", "covey"]
+        gateways = 2
+        workers = 2
+        warmup = "10s"
+        duration = "60s"
+        engine.cache_tokens = 200_000
+        tuning = { admitted_share = 0.001, peak_share = 0, cheap_share = 0, budget_gain = 0 }
+        workload = [
+          { name = "a", tenant = "a", sessions = "0.5/s", shared_tokens = 0, prompt_tokens = 1000, output_tokens = 100, turns = 4, pause = "300ms" },
+          { name = "b", tenant = "b", sessions = "0.2/s", kind = "uniform", prompt_tokens = 20, output_tokens = 20 },
+        ]
+    "#;
+    let scenario = Scenario::parse(text, Path::new("test.toml"), Overrides::default()).unwrap();
+
+    let runs = TwinRun::all(&scenario, &[LEAST_CONNECTIONS]).unwrap();
+    assert!(runs[0].loss().is_some(), "{runs:?}");
+}
+
+#[test]
+fn a_protocol_test_of_a_few_seconds_has_twins() {
+    let run = twin_run(
+        "../regressions/retries-join-full-queue.toml",
+        LEAST_CONNECTIONS,
+    );
+    assert!(!run.gaps.is_empty());
+}
+
+#[test]
 fn waiting_that_keeps_the_caches_from_thrashing_is_no_loss() {
     let run = twin_run("all-excused.toml", LEAST_CONNECTIONS);
 

@@ -15,7 +15,7 @@ use super::shared::Schedulers;
 use crate::accuracy::LastHolders;
 use crate::clock::micros;
 use crate::engine::Report;
-use crate::load::{Placement, Scrape};
+use crate::load::{Decoding, Placement, Scrape};
 use crate::scoring::History;
 use crate::workers::probing::Measurement;
 use crate::workers::{FleetSnapshot, Worker};
@@ -113,9 +113,13 @@ pub(crate) fn measure(
             worker.load.capacity.lock().competing(requests, sent)
         });
 
-        let step_s = worker.learned.decoding.lock().token_s();
-        measurement.tolerated =
-            tolerated_queue(competing, service_time, step_s, pool.tuning.engine_wait_ms);
+        let decoding = *worker.learned.decoding.lock();
+        measurement.tolerated = tolerated_queue(
+            competing,
+            service_time,
+            decoding,
+            pool.tuning.engine_wait_ms,
+        );
 
         let reserve = Reserve {
             pool,
@@ -131,18 +135,20 @@ pub(crate) fn measure(
 fn tolerated_queue(
     requests: u32,
     service_time: Duration,
-    step_s: Option<f64>,
+    decoding: Decoding,
     target_ms: f64,
 ) -> u32 {
     // By Little's law, this many requests start within a given time.
     let starts_within = |ms: f64| f64::from(requests) * ms * 1e3 / micros(service_time) as f64;
 
-    let step_ms = 1e3 * step_s.unwrap_or(0.0);
+    let mut tolerated = starts_within(target_ms);
+    let step_ms = 1e3 * decoding.token_s().unwrap_or(0.0);
     if step_ms > target_ms {
-        starts_within(step_ms).ceil() as u32
-    } else {
-        starts_within(target_ms) as u32
+        // The step of a stalled engine seems endless, but one step replaces at most the running requests.
+        let next_step = starts_within(step_ms).min(decoding.running).ceil();
+        tolerated = tolerated.max(next_step);
     }
+    tolerated as u32
 }
 
 /// Applies a measurement from any gateway.

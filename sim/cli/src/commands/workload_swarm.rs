@@ -80,9 +80,9 @@ pub(super) fn run(
 pub(super) fn run_file(file: &Path, twins: &[Twin], is_json: bool) -> Result<ExitCode> {
     let scenario = Description::read(file, Overrides::default())?.scenario()?;
     let twin_runs = TwinRun::all(&scenario, twins)?;
-    if twin_runs.is_empty() {
+    if twin_runs.iter().all(|run| run.gaps.is_empty()) {
         bail!(
-            "{} has nothing to compare: every twin needs clients, one-gateway needs several gateways without zones, and no-fault needs a fault",
+            "{} has nothing to compare: every twin needs clients, one-gateway needs several gateways without zones, and no-fault needs a fault and traffic that outlasts it",
             file.display()
         );
     }
@@ -136,6 +136,7 @@ fn describe(twin_runs: &[TwinRun]) -> String {
     let mut text = String::new();
     for run in twin_runs {
         let Some(gap) = run.gaps.first() else {
+            let _ = writeln!(text, "  no requests to compare with {}", run.twin);
             continue;
         };
 

@@ -111,27 +111,27 @@ impl Gap {
             gaps.extend(whole(Measure::Failures));
         }
 
-        if is_other_method && has_tenants {
-            // Fair queueing and priorities let some tenants wait for the sake of others. That is a trade-off as long as
-            // one tenant gains, so only the tenant that fares best counts.
-            let latencies = by_workload(Measure::TenantLatency);
-            gaps.extend(latencies.into_iter().min_by(Self::by_severity));
-        } else {
+        // Fair queueing and priorities let some tenants wait for the sake of others. That is a trade-off if one gains.
+        let mut latencies = Vec::new();
+        if has_tenants {
+            latencies = by_workload(Measure::TenantLatency);
+        }
+        let favours_a_tenant = is_other_method && latencies.iter().any(Self::is_gain);
+
+        if !favours_a_tenant {
             gaps.extend(by_workload(Measure::Tasks));
             if counts_failures {
                 gaps.extend(whole(Measure::Goodput));
             }
-            if has_tenants {
-                gaps.extend(by_workload(Measure::TenantLatency));
-            }
+        }
 
-            // In an overload, admission control trades tail latency for throughput.
-            let is_traded = is_other_method
-                && serving.is_some_and(|serving| serving.admission_control)
-                && other.whole.goodput_ratio < Some(scenario.slo.target);
-            if !is_traded {
-                gaps.extend(whole(Measure::TailLatency));
-            }
+        // In an overload, admission control trades tail latency for throughput.
+        let favours_throughput = is_other_method
+            && serving.is_some_and(|serving| serving.admission_control)
+            && other.whole.goodput_ratio < Some(scenario.slo.target);
+        if !favours_a_tenant && !favours_throughput {
+            gaps.extend(whole(Measure::TailLatency));
+            gaps.extend(latencies);
         }
 
         gaps.sort_by(|left, right| right.by_severity(left));
@@ -176,6 +176,11 @@ impl Gap {
     #[must_use]
     pub fn is_loss(&self) -> bool {
         self.severity > 1.0
+    }
+
+    /// Returns whether the twin's clients fared worse than the tolerance allows.
+    fn is_gain(&self) -> bool {
+        self.measure.shortfall(self.other, self.covey) > Some(self.measure.tolerance())
     }
 
     /// Orders gaps from the one in which Covey did best to the one in which it did worst.

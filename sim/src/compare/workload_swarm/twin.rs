@@ -18,6 +18,8 @@ use crate::world::Checks;
 const RECOVERY_MS: u64 = 60_000;
 /// The shortest period after the recovery that is compared.
 const HEALED_MS_MIN: u64 = 60_000;
+/// The shortest period that is compared in a protocol test, which may last only seconds.
+const MEASURED_MS_MIN: u64 = 20_000;
 
 /// How a twin run differs from Covey's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,13 +126,19 @@ fn as_benchmark(scenario: &Scenario) -> Option<Scenario> {
     benchmark.checks = Checks::Off;
     benchmark.faults.clear();
 
+    let serving = benchmark.plan.serving.as_mut()?;
     // The size of the queue is a limit per gateway, which neither a single gateway nor another method would share.
-    benchmark.plan.serving.as_mut()?.gateway_waiting_max = None;
+    serving.gateway_waiting_max = None;
+    if serving.method != Method::CoveyEvents {
+        serving.method = Method::Covey;
+    }
 
     if scenario.is_protocol_test {
+        let plan = &mut benchmark.plan;
+        plan.end_us = None;
+        plan.faults_ms = plan.faults_ms.max(START_MS + MEASURED_MS_MIN);
+        benchmark.measured_ms = START_MS..plan.faults_ms;
         benchmark.is_protocol_test = false;
-        benchmark.plan.end_us = None;
-        benchmark.measured_ms = START_MS.min(scenario.plan.faults_ms)..scenario.plan.faults_ms;
     }
     Some(benchmark)
 }
