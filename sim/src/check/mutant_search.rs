@@ -126,8 +126,8 @@ fn can_trigger(mutant: Mutant, seed: u64) -> bool {
 
 /// Returns whether Covey loses to `twin` in a seed of the workload search.
 fn is_lost(seed: u64, twin: Twin) -> bool {
-    let twin_runs =
-        RandomScenario::from_seed(seed).and_then(|drawn| TwinRun::all(&drawn.scenario(), &[twin]));
+    let twin_runs = RandomScenario::from_seed(seed, &[twin])
+        .and_then(|drawn| TwinRun::all(&drawn.scenario(), &[twin]));
     twin_runs.is_ok_and(|runs| runs.iter().any(|run| run.loss().is_some()))
 }
 

@@ -564,6 +564,7 @@ impl Admission<'_> {
 
         let is_attached = selection.has_conversation(best) || self.is_sticky(selection);
         match verdict {
+            Err(_) if spillover.is_in_slow_start(selection.workers.worker(best.worker)) => None,
             Err(hold) if hold.affinity_wait.is_none() => {
                 let remote = spillover.find_remote(selection, passes)?;
                 let should_wait =

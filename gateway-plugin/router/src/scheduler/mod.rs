@@ -958,7 +958,7 @@ impl Scheduler {
         let spillover = Spillover::new(context, &self.admission.horizon);
         let filters: Vec<_> = tickets
             .iter()
-            .map(|ticket| spillover.queued_filter(&self.queue, *ticket, &self.entries[&ticket.id]))
+            .map(|ticket| spillover.queued_filter(*ticket, &self.entries[&ticket.id]))
             .collect();
 
         WorkerSet::new(context.workers().map(|worker| {

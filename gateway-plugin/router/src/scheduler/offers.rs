@@ -80,7 +80,7 @@ impl Requests for Offers<'_> {
 
     fn request_filter(&self, ticket: &Ticket) -> impl Fn(WorkerNo) -> bool {
         let entry = &self.entries[&ticket.id];
-        let can_use = self.spillover.queued_filter(self.queue, *ticket, entry);
+        let can_use = self.spillover.queued_filter(*ticket, entry);
 
         move |worker| {
             let worker = self.context.fleet.worker(worker);

@@ -1,19 +1,16 @@
 //! [`Spillover`] decides when a request may leave its gateway's zone, like Envoy's [priority
 //! levels](https://www.envoyproxy.io/docs/envoy/latest/intro/arch_overview/upstream/load_balancing/priority).
 //!
-//! - A new conversation leaves if it would have to queue, or if every local worker is *saturated*: full, or about to miss
-//!   the SLO. It goes only to a remote worker that has *room*. The gap between these two levels keeps equally busy zones
-//!   from trading requests.
-//! - After a local worker has failed a request, its retry leaves too, if a remote worker has room. The rest of the zone
-//!   may be just as overloaded or broken, and a request has only a few attempts.
-//! - A queued request may take any remote worker that has room. After [`HOME_WAIT`], it may also take a busier one,
-//!   unless a request of the same or a higher rank waits in that worker's zone. Priorities and fair shares thus
-//!   remain mesh-wide (I16), while equal requests wait at home.
+//! A worker is *saturated* if it is full or about to miss the SLO, and has *room* if it is clearly below both. A zone lends
+//! only workers that have room, so it never suffers for its neighbour. The gap between the two levels keeps equally busy
+//! zones from trading requests.
+//!
+//! - A new conversation leaves if it would have to queue, or if every local worker is saturated.
+//! - After a local worker has failed a request, its retry leaves too, because the whole zone may be affected. For the same
+//!   reason, a request that has failed in another zone stays at home.
 //!
 //! None of this applies to a follow-up that goes to its cached conversation, or if no local worker is eligible. The
 //! scorer handles those cases.
-
-use std::time::Duration;
 
 use covey_mesh::input::Load;
 
@@ -21,14 +18,12 @@ use super::context::Context;
 use super::entry::Entry;
 use super::horizon::ReuseHorizon;
 use super::kv_budget::KvBudget;
-use super::queue::{Queue, Ticket};
+use super::queue::Ticket;
 use crate::config::Role;
-use crate::scoring::{Scored, Selection, Workers as _, rotated};
+use crate::scoring::{Scored, Selection, Workers as _, has_failed_abroad, rotated};
 use crate::slo::Slo;
 use crate::workers::Worker;
 
-/// How long a request waits for its own zone before it takes remote capacity that is merely free.
-const HOME_WAIT: Duration = Duration::from_secs(1);
 /// The most workers on either side that one request examines.
 const EXAMINED_MAX: usize = 64;
 /// The most remote workers with room that one request compares.
@@ -59,26 +54,15 @@ impl<'a> Spillover<'a> {
         accepts: impl Fn(&Scored) -> bool,
     ) -> Option<Scored> {
         let workers = selection.workers;
-        let local = rotated(workers.preferred(), workers.needs.random)
+        let mut local = rotated(workers.preferred(), workers.needs.random)
             .filter(|worker| workers.is_eligible(*worker))
             .take(EXAMINED_MAX);
-
-        // The latency of the fastest local worker that is not full.
-        let mut local_latency = f64::INFINITY;
-        for worker in local.map(|worker| workers.worker(worker)) {
-            if self.utilization(worker) < 1.0 {
-                local_latency = local_latency.min(self.relative_latency(worker));
-            }
-            if local_latency < 1.0 {
-                return None;
-            }
+        if local.any(|worker| self.saturation(workers.worker(worker)) < 1.0) {
+            return None;
         }
 
-        // A zone that is only slow gains nothing from a remote worker that is almost as slow.
-        let latency_max = self.context.pool.tuning.spillover_utilization * local_latency;
         self.find_remote(selection, |remote| {
-            let is_faster = self.relative_latency(workers.worker(remote.worker)) < latency_max;
-            is_faster && remote.score < best.score && accepts(remote)
+            remote.score < best.score && accepts(remote)
         })
     }
 
@@ -110,15 +94,20 @@ impl<'a> Spillover<'a> {
             .min_by_key(|scored| scored.score)
     }
 
-    /// Returns whether a worker has clearly more room than a full one.
     fn has_room(&self, worker: &Worker) -> bool {
-        self.utilization(worker) < self.context.pool.tuning.spillover_utilization
+        self.saturation(worker) < self.context.pool.tuning.spillover_utilization
+    }
+
+    /// Returns whether a worker takes no more requests only because its slow start has yet to catch up with a burst.
+    pub(super) fn is_in_slow_start(&self, worker: &Worker) -> bool {
+        worker.slots().is_none()
+            && self.sent_load(worker).requests >= worker.concurrency_limit()
+            && self.saturation(worker) < 1.0
     }
 
     /// Returns a test for the workers of any role that a queued request may start on right now.
     pub(super) fn queued_filter<'b>(
         &'b self,
-        queue: &'b Queue,
         ticket: Ticket,
         entry: &'b Entry,
     ) -> impl Fn(&Worker) -> bool + 'b {
@@ -126,7 +115,10 @@ impl<'a> Spillover<'a> {
         let is_eligible = entry.worker_filter(context);
         let prefers_local = self.prefers_local(entry, &is_eligible);
         let holder = entry.hold.holder.and_then(|no| context.fleet.worker(no));
-        let has_waited = context.now >= entry.joined_at + HOME_WAIT;
+        let stays_home = has_failed_abroad(context.fleet, entry.attempt(context.now).tried);
+        let mut local = context.workers().filter(|worker| !worker.is_remote());
+        let awaits_slow_start = prefers_local
+            && local.any(|worker| is_eligible(worker) && self.is_in_slow_start(worker));
 
         move |worker| {
             if !is_eligible(worker) || !worker.takes_queued_requests(ticket.key, context.now) {
@@ -136,10 +128,8 @@ impl<'a> Spillover<'a> {
                 return true;
             }
 
-            let goes_first = || queue.outranks_zone(&ticket, worker, |id| context.usage(id));
-            holder.is_some_and(|holder| serves_with(holder, worker))
-                || self.has_room(worker)
-                || (has_waited && goes_first())
+            let is_holder = holder.is_some_and(|holder| serves_with(holder, worker));
+            !stays_home && (is_holder || (!awaits_slow_start && self.has_room(worker)))
         }
     }
 
@@ -162,6 +152,11 @@ impl<'a> Spillover<'a> {
         has_local(Role::generates) && (!needs_prefill || has_local(|role| role == Role::Prefill))
     }
 
+    /// Returns how close a worker is to being full or to missing the SLO. At 1, it is saturated.
+    fn saturation(&self, worker: &Worker) -> f64 {
+        self.utilization(worker).max(self.relative_latency(worker))
+    }
+
     /// Returns the share of a worker's slots or of its KV budget that is in use, whichever is higher. At 1, it is full.
     fn utilization(&self, worker: &Worker) -> f64 {
         let Context { pool, now, .. } = *self.context;
@@ -170,7 +165,12 @@ impl<'a> Spillover<'a> {
             .load
             .external(sent.queued_tokens, &pool.state.prefill_rate, now);
 
-        let slots = worker.slots().unwrap_or_else(|| worker.concurrency_limit());
+        // Slow start is no sign of a full worker, but a lender's capacity must not be tested with a burst.
+        let slots = match worker.slots() {
+            Some(slots) => slots,
+            None if worker.is_remote() => worker.concurrency_limit(),
+            None => u32::MAX,
+        };
         let of_slots = f64::from(sent.plus(external).requests) / f64::from(slots.max(1));
 
         let cache = self.kv_budget.and_then(|budget| budget.cache(worker));

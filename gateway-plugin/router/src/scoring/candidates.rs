@@ -114,6 +114,7 @@ impl<'a> Candidates<'a> {
             in_grace: None,
             subset: request.subset.as_ref(),
             tried: attempt.tried,
+            stays_home: false,
             is_administrative: request.work == Work::Administration,
             tenant: request.tenant.id,
             tolerance: Tolerance::Healthy,
@@ -182,6 +183,8 @@ impl<'a> Candidates<'a> {
                     // A last resort cannot be waited for, so any zone's free slot will do.
                     self.prefers_local =
                         !self.model.remote.is_empty() && !self.is_in_panic() && self.any_local();
+                    self.needs.stays_home =
+                        self.prefers_local && has_failed_abroad(self.fleet, attempt.tried);
                     return Ok(self);
                 }
             }
@@ -223,6 +226,11 @@ impl<'a> Candidates<'a> {
             score: scored.score,
         }
     }
+}
+
+/// Returns whether one of the workers that a request has `tried` is in another zone.
+pub(crate) fn has_failed_abroad(fleet: &FleetSnapshot, tried: &[WorkerNo]) -> bool {
+    fleet.resolve(tried).any(|worker| worker.is_remote())
 }
 
 impl Workers for Candidates<'_> {

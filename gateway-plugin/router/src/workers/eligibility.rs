@@ -30,6 +30,8 @@ pub(crate) struct Needs<'a> {
     pub(crate) subset: Option<&'a Subset>,
     /// Workers that have failed this request.
     pub(crate) tried: &'a [WorkerNo],
+    /// Whether remote workers are excluded, because one of them has failed this request and a local one is eligible.
+    pub(crate) stays_home: bool,
     /// Whether the request administers the engine, for example to wake it.
     pub(crate) is_administrative: bool,
     /// The tenant's ID. A worker can be ejected for one tenant only.
@@ -132,7 +134,8 @@ pub(crate) fn eligibility(
     }
 
     let is_bound_elsewhere = needs.only.is_some_and(|only| only != no);
-    if is_bound_elsewhere || needs.tried.contains(&no) {
+    let is_abroad = needs.stays_home && worker.is_remote();
+    if is_bound_elsewhere || is_abroad || needs.tried.contains(&no) {
         return Err(Ineligible::Excluded);
     }
     Ok(())

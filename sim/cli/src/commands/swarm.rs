@@ -66,8 +66,8 @@ pub struct SwarmArgs {
         requires = "workloads"
     )]
     save: PathBuf,
-    /// With --workloads, the comma-separated twins to compare Covey with: one-gateway, no-fault, chance, or a routing
-    /// method [default: one-gateway, least-connections, no-fault]
+    /// With --workloads, the comma-separated twins to compare Covey with: one-gateway, no-fault, separate-zones,
+    /// chance, or a routing method [default: one-gateway, least-connections, no-fault, separate-zones]
     #[arg(
         long,
         value_name = "TWINS",
@@ -114,7 +114,7 @@ pub fn swarm(args: &SwarmArgs) -> Result<ExitCode> {
             return with_mutant(mutant, || workload_swarm::run_file(file, twins, args.json));
         }
         if let Some(seed) = args.print_scenario {
-            print(&RandomScenario::from_seed(seed)?.toml);
+            print(&RandomScenario::from_seed(seed, twins)?.toml);
             return Ok(ExitCode::SUCCESS);
         }
 

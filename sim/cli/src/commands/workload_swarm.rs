@@ -82,7 +82,7 @@ pub(super) fn run_file(file: &Path, twins: &[Twin], is_json: bool) -> Result<Exi
     let twin_runs = TwinRun::all(&scenario, twins)?;
     if twin_runs.iter().all(|run| run.gaps.is_empty()) {
         bail!(
-            "{} has nothing to compare: every twin needs clients, one-gateway needs several gateways without zones, and no-fault needs a fault and traffic that outlasts it",
+            "{} has nothing to compare: every twin needs clients, one-gateway needs several gateways without zones, separate-zones needs a zone that meets its SLO alone, and no-fault needs a fault and traffic that outlasts it",
             file.display()
         );
     }
@@ -99,7 +99,7 @@ pub(super) fn run_file(file: &Path, twins: &[Twin], is_json: bool) -> Result<Exi
 fn run_seed(seed: u64, twins: &[Twin], folder: &Path, is_json: bool) -> Result<SeedResults> {
     let context =
         || format!("cannot run seed {seed}; see its scenario with --print-scenario {seed}");
-    let drawn = RandomScenario::from_seed(seed).with_context(context)?;
+    let drawn = RandomScenario::from_seed(seed, twins).with_context(context)?;
     let twins = TwinRun::all(&drawn.scenario(), twins).with_context(context)?;
     let results = SeedResults { drawn, twins };
 
@@ -136,7 +136,7 @@ fn describe(twin_runs: &[TwinRun]) -> String {
     let mut text = String::new();
     for run in twin_runs {
         let Some(gap) = run.gaps.first() else {
-            let _ = writeln!(text, "  no requests to compare with {}", run.twin);
+            let _ = writeln!(text, "  nothing to compare with {}", run.twin);
             continue;
         };
 

@@ -97,7 +97,37 @@ pub struct Gap {
 
 impl Gap {
     /// Compares the results of a scenario with those of its twin, and returns the worst gap first.
-    pub(super) fn all(scenario: &Scenario, twin: Twin, [covey, other]: [&Results; 2]) -> Vec<Self> {
+    pub(super) fn all(scenario: &Scenario, twin: Twin, results: [&Results; 2]) -> Vec<Self> {
+        let mut gaps = if twin == Twin::SeparateZones {
+            Self::in_healthy_zones(scenario, results)
+        } else {
+            Self::for_all_clients(scenario, twin, results)
+        };
+
+        gaps.sort_by(|left, right| right.by_severity(left));
+        gaps
+    }
+
+    /// Compares the workloads that meet their SLO without other zones. Lending may cost them latency within that SLO.
+    fn in_healthy_zones(scenario: &Scenario, results: [&Results; 2]) -> Vec<Self> {
+        let by_workload = |measure| Self::by_workload(Twin::SeparateZones, measure, results);
+        let goodputs = by_workload(Measure::Goodput);
+        let failures = by_workload(Measure::Failures);
+
+        let mut gaps = Vec::new();
+        for (goodput, failures) in goodputs.into_iter().zip(failures) {
+            if goodput.other >= scenario.slo.target {
+                gaps.extend([goodput, failures]);
+            }
+        }
+        gaps
+    }
+
+    fn for_all_clients(
+        scenario: &Scenario,
+        twin: Twin,
+        [covey, other]: [&Results; 2],
+    ) -> Vec<Self> {
         let whole = |measure| Self::new(twin, measure, None, [&covey.whole, &other.whole]);
         let by_workload = |measure| Self::by_workload(twin, measure, [covey, other]);
 
@@ -133,8 +163,6 @@ impl Gap {
             gaps.extend(whole(Measure::TailLatency));
             gaps.extend(latencies);
         }
-
-        gaps.sort_by(|left, right| right.by_severity(left));
         gaps
     }
 

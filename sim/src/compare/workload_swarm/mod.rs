@@ -11,6 +11,7 @@ mod gap;
 mod template;
 mod traffic;
 mod twin;
+mod zones;
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -166,11 +167,15 @@ pub struct RandomScenario {
 impl RandomScenario {
     /// Draws a scenario. Every third seed has the slow engines, tenants and faults with which the fault swarm tests the
     /// scheduler. The others have conversations, whose load is set by a pilot run. The pilot uses a stick table, so that
-    /// changes to Covey's router do not change what a seed generates.
+    /// changes to Covey's router do not change what a seed generates. If the only twin is [`Twin::SeparateZones`], every
+    /// seed has two zones instead.
     ///
     /// # Errors
     /// Fails if the pilot run violates an invariant.
-    pub fn from_seed(seed: u64) -> Result<Self, RunError> {
+    pub fn from_seed(seed: u64, twins: &[Twin]) -> Result<Self, RunError> {
+        if twins == [Twin::SeparateZones] {
+            return Ok(zones::draw(seed));
+        }
         if seed % 3 == 2 {
             return Ok(Self {
                 seed,

@@ -10,7 +10,8 @@ use super::traffic::RandomTraffic;
 use crate::kernel::Random;
 
 /// The SLO of every generated scenario, which is typical for interactive use.
-const SLO: &str = r#"slo = { ttft = "1s", ttft_per_1000_tokens = "62.5ms", tpot = "50ms" }"#;
+pub(super) const SLO: &str =
+    r#"slo = { ttft = "1s", ttft_per_1000_tokens = "62.5ms", tpot = "50ms" }"#;
 /// The warm-up lasts this many session lifetimes, so that conversations of all ages are present afterwards.
 const WARMUP_LIFETIMES: f64 = 2.0;
 /// The shortest warm-up in seconds, which gives the gateways time to measure the engines.

@@ -28,6 +28,8 @@ pub enum Twin {
     OneGateway,
     /// No fault happens (I19). Only the time after Covey has recovered from its last fault is compared.
     NoFault,
+    /// Each zone's gateways list only their own workers (I21). Only workloads that then meet their SLO are compared.
+    SeparateZones,
     /// Another method routes the requests (I17, I20).
     Method(Method),
     /// The routers make other random choices. The differences show how large the tolerances must be.
@@ -36,10 +38,11 @@ pub enum Twin {
 
 impl Twin {
     /// The twins that the workload search uses by default.
-    pub const DEFAULTS: [Self; 3] = [
+    pub const DEFAULTS: [Self; 4] = [
         Self::OneGateway,
         Self::Method(Method::LeastConnections),
         Self::NoFault,
+        Self::SeparateZones,
     ];
 
     /// Returns the scenarios for Covey's run and for the twin run, or `None` if the scenario has no such twin.
@@ -69,6 +72,15 @@ impl Twin {
                 twin = covey.clone();
                 twin.plan.events.clear();
             }
+            Self::SeparateZones => {
+                if covey.plan.zones().is_empty() {
+                    return None;
+                }
+                twin = covey.clone();
+                for zone in &mut serving(&mut twin).zones {
+                    zone.lists = Some(vec![zone.name.clone()]);
+                }
+            }
             Self::Method(method) => {
                 remove_limits(serving(&mut covey));
                 twin = covey.clone();
@@ -88,6 +100,7 @@ impl fmt::Display for Twin {
         match self {
             Self::OneGateway => f.pad("one-gateway"),
             Self::NoFault => f.pad("no-fault"),
+            Self::SeparateZones => f.pad("separate-zones"),
             Self::Method(method) => method.fmt(f),
             Self::Chance => f.pad("chance"),
         }
@@ -98,7 +111,12 @@ impl FromStr for Twin {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut twins = vec![Self::OneGateway, Self::NoFault, Self::Chance];
+        let mut twins = vec![
+            Self::OneGateway,
+            Self::NoFault,
+            Self::SeparateZones,
+            Self::Chance,
+        ];
         let methods = Method::value_variants().iter().copied();
         twins.extend(
             methods

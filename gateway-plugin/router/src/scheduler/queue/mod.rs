@@ -158,13 +158,6 @@ impl Queue {
         Some(&peer.head.workers)
     }
 
-    /// Returns the peers that can use a worker for their first tickets.
-    fn peers_waiting_for(&self, worker: &Worker) -> impl Iterator<Item = &Peer> {
-        let id_hash = worker.id_hash();
-        let peers = self.peers.values();
-        peers.filter(move |peer| peer.head.workers.contains(id_hash))
-    }
-
     /// Returns whether any of a group's tickets may compete for a worker. A queue that waits in another zone must not
     /// hold up the requests in the worker's own.
     pub(super) fn competes_for(&self, group: Group, worker: &Worker) -> bool {
@@ -172,23 +165,11 @@ impl Queue {
             return true;
         }
 
-        self.peers_waiting_for(worker)
+        self.peers
+            .values()
+            .filter(|peer| peer.head.workers.contains(worker.id_hash()))
             .flat_map(|peer| &peer.merged)
             .any(|ticket| ticket.group() == group)
-    }
-
-    /// Returns whether a ticket goes before all that wait for a worker in that worker's own zone, for another reason than
-    /// its waiting time.
-    pub(super) fn outranks_zone(
-        &self,
-        ticket: &Ticket,
-        worker: &Worker,
-        usage_of: impl Fn(u64) -> f64,
-    ) -> bool {
-        self.peers_waiting_for(worker)
-            .filter(|peer| peer.head.zone.matches(worker.zone_id()))
-            .filter_map(|peer| peer.merged.first())
-            .all(|rival| outranks(ticket, rival, &usage_of))
     }
 
     /// Returns the largest number of tickets that one API key has, and that key's ID.
@@ -644,20 +625,5 @@ impl Queue {
             (own_len..=own_len + peer_tickets).contains(&self.all.len()),
             "the merged queue should hold only current tickets (I19)"
         );
-    }
-}
-
-/// Returns whether a ticket is more urgent than its `rival`, or comes from a tenant with clearly less usage.
-fn outranks(ticket: &Ticket, rival: &Ticket, usage_of: impl Fn(u64) -> f64) -> bool {
-    // Priorities do not matter between the tenants of one class.
-    let is_by_priority = ticket.tenant == rival.tenant || ticket.priority_min != rival.priority_min;
-    if is_by_priority && ticket.priority != rival.priority {
-        return ticket.priority < rival.priority;
-    }
-
-    if ticket.key == rival.key {
-        UNFAIR_RATIO * usage_of(ticket.tenant) < usage_of(rival.tenant)
-    } else {
-        UNFAIR_RATIO * usage_of(ticket.key) < usage_of(rival.key)
     }
 }

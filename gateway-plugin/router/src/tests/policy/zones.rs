@@ -85,14 +85,66 @@ fn a_remote_worker_that_is_nearly_full_gets_no_spillover() {
 }
 
 #[test]
-fn a_queue_takes_the_remote_capacity_that_nobody_else_waits_for() {
+fn a_flood_leaves_the_other_zones_a_slot_for_their_own_requests() {
     let mut cluster = zones();
 
     cluster.send(ZONES * LIMIT + 5, &Call::long_stream("flood"));
-    cluster.run(2 * SECOND);
+    cluster.run(5 * SECOND);
 
-    assert_eq!(received(&cluster, "flood"), [LIMIT; ZONES]);
-    assert_eq!(cluster.queued(0), 5);
+    assert_eq!(received(&cluster, "flood"), [LIMIT, SLOTS - 1, SLOTS - 1]);
+}
+
+#[test]
+fn a_queued_request_takes_no_remote_worker_that_is_about_to_miss_its_slo() {
+    // The engines generate a token in each step of 20 ms.
+    let mut cluster = zones_with(|_, config| config.slo.tpot_ms = 22.0);
+    cluster.set_activity(Activity::Holding);
+    for gateway in 1..ZONES {
+        cluster.send(1, &Call::long_stream("remote").gateway(gateway));
+    }
+    cluster.run(20 * SECOND);
+
+    cluster.send(2 * LIMIT, &Call::long_stream("flood"));
+    cluster.run(5 * SECOND);
+    assert_eq!(received(&cluster, "flood"), [LIMIT, 0, 0]);
+}
+
+#[test]
+fn slow_start_sends_no_burst_to_another_zone() {
+    for has_admission_control in [false, true] {
+        let mut cluster = zones_with(|_, config| {
+            if has_admission_control {
+                *config = crate::tests::with_admission_control(config.clone());
+            }
+            for spec in &mut config.workers {
+                spec.slots = None;
+            }
+        });
+        for engine in &mut cluster.engines {
+            engine.slots = 512;
+        }
+
+        cluster.send(100, &Call::long_stream("burst"));
+        cluster.run(5 * SECOND);
+        assert_eq!(received(&cluster, "burst"), [100, 0, 0]);
+    }
+}
+
+#[test]
+fn a_request_that_has_failed_abroad_waits_for_its_own_zone() {
+    let mut cluster = zones();
+    for engine in &mut cluster.engines[1..] {
+        engine.response = Response::Status(500);
+    }
+    cluster.send(LIMIT, &Call::new("running").with("max_tokens", 100));
+    cluster.expect(LIMIT, "running", 200);
+
+    // Only requests that find their zone full try another one.
+    cluster.send(2 * SLOTS, &Call::new("burst").with("max_tokens", 100));
+    cluster.expect(2 * SLOTS, "burst", 200);
+
+    let counts = received(&cluster, "burst");
+    assert!((1..=SLOTS).contains(&(counts[1] + counts[2])), "{counts:?}");
 }
 
 #[test]
@@ -110,7 +162,7 @@ fn requests_wait_at_home_if_every_zone_is_full() {
 }
 
 #[test]
-fn an_urgent_backlog_takes_slots_from_less_urgent_requests_in_other_zones() {
+fn an_urgent_backlog_takes_no_slots_from_the_requests_of_a_full_zone() {
     let mut cluster = zones();
     load_every_zone(&mut cluster, 4 * LIMIT, |call| {
         let priority = if call.gateway == 0 { 0 } else { 5 };
@@ -118,24 +170,7 @@ fn an_urgent_backlog_takes_slots_from_less_urgent_requests_in_other_zones() {
     });
     cluster.run(20 * SECOND);
 
-    let urgent = received(&cluster, "0");
-    assert!(urgent[1] + urgent[2] > urgent[0] / 2, "{urgent:?}");
-    assert_eq!(received(&cluster, "1")[0], 0);
-}
-
-#[test]
-fn a_tenant_gets_its_fair_share_of_the_whole_mesh() {
-    let mut cluster = zones();
-    // The first tenant has one zone, and the second has two.
-    load_every_zone(&mut cluster, 4 * LIMIT, |call| {
-        let tenant = if call.gateway == 0 { 1 } else { 2 };
-        call.tenant(tenant)
-    });
-    cluster.run(40 * SECOND);
-
-    let first = cluster.received("0") as f64;
-    let second = (cluster.received("1") + cluster.received("2")) as f64;
-    assert!(first > 0.8 * second, "{first} against {second}");
+    assert_eq!(received(&cluster, "0")[1..], [0, 0]);
 }
 
 #[test]
