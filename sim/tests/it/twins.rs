@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use covey_crdt::mutant;
-use covey_simulator::compare::{Gap, Measure, Method, Twin, TwinRun, measure};
+use covey_simulator::compare::{Gap, Measure, Method, RandomScenario, Twin, TwinRun, measure};
 use covey_simulator::scenario::file::{Description, Overrides, Scenario};
 
 const LEAST_CONNECTIONS: Twin = Twin::Method(Method::LeastConnections);
@@ -115,6 +115,18 @@ fn overestimated_requests_hold_back_others_only_if_the_metrics_are_ignored() {
 
     assert!(loss().is_none());
     assert!(mutant::with("metrics-ignored", loss).is_some());
+}
+
+#[test]
+fn a_healthy_zone_suffers_for_no_overloaded_hanging_or_failing_neighbour() {
+    let twins = [Twin::SeparateZones];
+    for seed in 0..3 {
+        let scenario = RandomScenario::from_seed(seed, &twins).unwrap().scenario();
+        let run = TwinRun::all(&scenario, &twins).unwrap().remove(0);
+
+        assert!(run.loss().is_none(), "seed {seed}: {:?}", run.gaps);
+        assert!(run.covey.spillover_ratio > Some(0.0), "seed {seed}");
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod boundaries;
 mod fleet;
 mod guide;
 mod incidents;
+mod neighbours;
 mod network;
 mod watch;
 
