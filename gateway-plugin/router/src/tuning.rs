@@ -138,7 +138,7 @@ impl Tuning {
         load_cost: 0.25,
         cheap_size: 0.01,
         cheap_share: 0.1,
-        spillover_slo_share: 0.75,
+        spillover_slo_share: 0.85,
         spillover_utilization: 0.8,
     };
 }

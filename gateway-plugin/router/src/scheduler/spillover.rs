@@ -94,6 +94,7 @@ impl<'a> Spillover<'a> {
             .min_by_key(|scored| scored.score)
     }
 
+    /// Returns whether a worker is clearly below saturation, so that its zone can lend it.
     fn has_room(&self, worker: &Worker) -> bool {
         self.saturation(worker) < self.context.pool.tuning.spillover_utilization
     }
