@@ -288,14 +288,29 @@ def autoscaling(simulator):
     return Figure(table(["Scaling on", *columns], rows))
 
 
+SEPARATE_ZONES = [f"zone.{zone}.lists={zone}" for zone in ["us", "eu", "asia"]]
+
+
 def zones(simulator):
-    separate = [f"zone.{zone}.lists={zone}" for zone in ["us", "eu", "asia"]]
     setups = {
-        "Separate zones": separate,
+        "Separate zones": SEPARATE_ZONES,
         "Zones with spillover": [],
         "One pool that ignores zones": ["ignore_zones=true"],
     }
     fleets = [("offset", 27), ("offset", 33), ("offset", 36), ("equal", 33), ("equal", 36)]
+    return zones_figure(simulator, setups, fleets)
+
+
+def zones_without_admission(simulator):
+    setups = {
+        "Separate zones": ["admission_control=false", *SEPARATE_ZONES],
+        "Zones with spillover": ["admission_control=false"],
+    }
+    return zones_figure(simulator, setups, [("offset", size) for size in [27, 30, 33, 36, 39]])
+
+
+def zones_figure(simulator, setups, fleets):
+    """Tabulates the worst zone's goodput, with a row for each setup and a column for each fleet."""
     sweeps = {
         name: [
             simulator.run(f"zones/{peaks}-peaks.toml", "covey", f"workers={size}", *settings) for peaks, size in fleets
@@ -356,6 +371,7 @@ FIGURES = {
     "workers-needed": workers_needed,
     "autoscaling": autoscaling,
     "zones": zones,
+    "zones-without-admission": zones_without_admission,
     "fairness": fairness,
     "losses": losses,
 }

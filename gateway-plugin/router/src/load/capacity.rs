@@ -40,7 +40,8 @@ pub(crate) struct SlotQuery {
     pub(crate) class: SlotClass,
     /// The requests that the other gateways announce.
     pub(crate) peer_requests: u32,
-    /// Whether `peer_requests` may be out of date, because of a partition or a stalled mesh thread.
+    /// Whether `peer_requests` may be out of date, because of a partition or a stalled mesh thread, or because the
+    /// worker has gone down and lost them.
     pub(crate) is_peer_load_stale: bool,
     pub(crate) gateways: u32,
     pub(crate) now: Instant,

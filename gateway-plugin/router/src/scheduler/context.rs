@@ -100,7 +100,7 @@ impl<'a> Context<'a> {
                 SlotClass::StatedOnly
             },
             peer_requests: self.index.peer_load(worker.no()).requests,
-            is_peer_load_stale: self.is_stale || view.is_partitioned(),
+            is_peer_load_stale: self.is_stale || view.is_partitioned() || worker.health().is_down(),
             gateways: view.gateways(),
             now: self.now,
         }
