@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use covey_mesh::input::{Problem, RoutingStats};
 
-use crate::incident_kind::worker_zone;
 use crate::text::{list_with_total, model_phrase, plural};
 
 /// A gateway with a fresh report.
@@ -51,7 +50,6 @@ impl<'a> Reports<'a> {
         self.duration_ms = self.duration_ms.max(problem.for_ms);
         self.subject = &problem.subject;
         self.detail = &problem.detail;
-        self.worker_zone = worker_zone(problem);
     }
 
     /// Returns a phrase such as "w0, w1, w2, w3 and 5 more".

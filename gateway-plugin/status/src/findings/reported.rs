@@ -85,7 +85,9 @@ fn group_problems<'a>(reporters: &[Reporter<'a>]) -> BTreeMap<ProblemKey<'a>, Re
                     subject: &problem.subject,
                     zone: worker_zone(problem),
                 };
-                grouped.entry(key).or_default().add(reporter, problem);
+                let reports = grouped.entry(key).or_default();
+                reports.worker_zone = worker_zone(problem);
+                reports.add(reporter, problem);
             }
         }
     }

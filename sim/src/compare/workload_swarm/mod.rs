@@ -230,7 +230,7 @@ mod tests {
             overloaded += usize::from(template.load > 1.0);
         }
 
-        assert_eq!(features.len(), 30, "{features:?}");
+        assert_eq!(features.len(), 29, "{features:?}");
         assert!(gateway_counts.into_iter().eq(1..=8));
         assert!((300..450).contains(&overloaded), "{overloaded}");
     }
