@@ -75,7 +75,7 @@ pub struct WorkerUpdate {
 }
 
 impl Op {
-    /// Returns the op's timestamp. A gateway holds the op back while this is too far ahead of its local clock.
+    /// Returns the op's timestamp. A gateway holds the op back while this is too far ahead of its mesh time.
     #[must_use]
     pub const fn timestamp(&self) -> Timestamp {
         match self {

@@ -12,6 +12,10 @@ pub(crate) const TIMESTAMP_MS_MAX: u64 = (1 << 48) - 1;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallMs(pub u64);
 
+/// A reading of *mesh time*, in milliseconds. All connected gateways agree on this time, but it need not be the date.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MeshMs(pub u64);
+
 /// A hybrid logical clock reading: 48 bits of milliseconds and a 16-bit counter, packed so that later readings compare
 /// greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,7 +33,7 @@ impl Hlc {
         Self(ms << 16 | counter as u64)
     }
 
-    /// Returns the milliseconds since the Unix epoch.
+    /// Returns the mesh time in milliseconds.
     #[must_use]
     pub const fn ms(self) -> u64 {
         self.0 >> 16
@@ -41,13 +45,13 @@ impl Hlc {
         (self.0 & 0xffff) as u16
     }
 
-    /// Returns the next reading, which is later than `self` and no earlier than `wall`. If the counter overflows, it
+    /// Returns the next reading, which is later than `self` and no earlier than `time`. If the counter overflows, it
     /// carries into the milliseconds.
     #[must_use]
-    pub fn tick(self, wall: WallMs) -> Self {
-        let wall_reading = Self::new(wall.0, 0);
-        if wall_reading > self {
-            wall_reading
+    pub fn tick(self, time: MeshMs) -> Self {
+        let physical = Self::new(time.0, 0);
+        if physical > self {
+            physical
         } else {
             Self(self.0.saturating_add(1))
         }
@@ -179,10 +183,10 @@ mod tests {
     #[test]
     fn timestamps_rise_after_a_clock_steps_back() {
         let before = Hlc::new(1_000, 3);
-        assert_eq!(before.tick(WallMs(900)), Hlc::new(1_000, 4));
-        assert_eq!(before.tick(WallMs(1_001)), Hlc::new(1_001, 0));
+        assert_eq!(before.tick(MeshMs(900)), Hlc::new(1_000, 4));
+        assert_eq!(before.tick(MeshMs(1_001)), Hlc::new(1_001, 0));
         assert_eq!(
-            Hlc::new(1_000, u16::MAX).tick(WallMs(0)),
+            Hlc::new(1_000, u16::MAX).tick(MeshMs(0)),
             Hlc::new(1_001, 0)
         );
     }

@@ -248,10 +248,10 @@ tests:
   - name: two causes give two alerts
     interval: 1m
     input_series:
-      - {series: 'covey_incident_active{job="covey", instance="a", kind="wrong_clock", severity="warning"}', values: '1x5'}
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="discovery_failed", severity="warning"}', values: '1x5'}
       - {series: 'covey_incident_active{job="covey", instance="a", kind="worker_down", severity="warning"}', values: '1x5'}
     promql_expr_test:
-      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}, {labels: '{alertname="CoveyWrongClock", severity="warning"}', value: 1}]}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWorkerDown", severity="warning"}', value: 1}, {labels: '{alertname="CoveyDiscoveryFailed", severity="warning"}', value: 1}]}
   - name: the outage of one model does not hide a dead worker of another
     interval: 1m
     input_series:
@@ -428,14 +428,6 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyDiscoveryFailed", severity="warning"}', value: 1}]}
-  - name: wrong_clock
-    interval: 1m
-    input_series:
-      - {series: 'covey_incident_active{job="covey", instance="a", kind="wrong_clock", severity="warning"}', values: '1x2'}
-      - {series: 'covey_incident_active{job="covey", instance="b", kind="wrong_clock", severity="warning"}', values: '1x2'}
-    promql_expr_test:
-      - {expr: *firing, eval_time: 1m, exp_samples: []}
-      - {expr: *firing, eval_time: 2m, exp_samples: [{labels: '{alertname="CoveyWrongClock", severity="warning"}', value: 1}]}
   - name: settings_differ
     interval: 1m
     input_series:

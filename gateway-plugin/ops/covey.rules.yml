@@ -78,7 +78,7 @@ groups:
         expr: max by (job, kind) (covey_incident_active) > 0
       # Incidents that keep replicas from converging. They explain lag, repair traffic and wrong predictions.
       - record: covey:mesh_incidents:max
-        expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|mesh_full|no_seed|wrong_clock|settings_differ"})
+        expr: max by (job) (covey:incidents:max{kind=~"partition|refused|mesh_thread_stalled|gateway_silent|pair_cut|mesh_full|no_seed|settings_differ"})
       # When a model loses all its workers, gateways stop listing them individually. Any workers still listed serve another model.
       - record: covey:incidents_beside_outage:max
         expr: max by (job, kind) (covey_incident_active > 0 and on (job, instance) covey_incident_active{kind="no_worker"} > 0)
@@ -368,15 +368,6 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
           where: *where
           since: *since
-      - alert: CoveyWrongClock
-        expr: covey:incidents:max{kind="wrong_clock"}
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }}: a gateway's clock is wrong"
-          description: "No requests fail. A conversation that moves between gateways may miss the cache."
-          action: "Correct the machine's time synchronization (NTP). Up to 0.25 s is allowed."
-          runbook: "gateway-plugin/docs/runbook.md#wrong_clock"
           where: *where
           since: *since
       - alert: CoveySettingsDiffer
@@ -692,12 +683,11 @@ groups:
       - alert: CoveyNewReplicaIds
         expr: >-
           max by (job) (increase(covey_mesh_restarts_total{reason="new_replica_id"}[1h])) > 2
-          unless on (job) max_over_time(covey:incidents:max{kind="wrong_clock"}[1h])
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a gateway took a new replica ID {{ $value | humanize }} times in an hour"
           description: "The gateway keeps its replica and its requests. Each time, all connections are established again."
-          action: "covey_mesh_restarts_total shows the gateway. Its log has the reason: the clock was set back, or the virtual machine was cloned or restored."
+          action: "covey_mesh_restarts_total shows the gateway. Its log has the reason: the virtual machine was cloned or restored, or it ran alone with a fast clock."
           runbook: "gateway-plugin/docs/runbook.md#coveynewreplicaids"
       - alert: CoveyFeedsUnstable
         expr: >-

@@ -1,14 +1,17 @@
-//! Clock skew detection: compares the local wall clock with the median clock of the mesh (P11).
+//! [`MeshClock`] keeps *mesh time*, from which all timestamps are taken: the monotonic clock plus an offset (P11).
 //!
-//! Peers include their wall clock in their periodic exchange messages. The peer read its clock at some unknown point
-//! during a round trip, so each reading is an interval as wide as that round trip, as in NTP
-//! ([RFC 5905](https://www.rfc-editor.org/rfc/rfc5905#section-4)). A slow link or a paused process widens the interval,
-//! but never makes a correct clock look wrong. Readings are stored relative to the local *monotonic* clock, so a jump
-//! in the local wall clock shows up immediately.
+//! Timestamps only rank blocks by recency and measure their age, so the gateways must agree on a time, but that time
+//! need not be the date. The wall clock merely supplies the first offset, and stepping it later changes nothing.
 //!
-//! A gateway stops publishing timestamped ops when its clock is certain to be more than 250 ms ahead of the median. The
-//! median includes the local clock, and is the lower middle value if the count is even. When two gateways disagree, it
-//! is therefore the one with the later clock that stops.
+//! Every exchange carries the sender's time. The sender read it at some unknown point during a round trip, so each
+//! reading is an interval as wide as that round trip, as in NTP
+//! ([RFC 5905](https://www.rfc-editor.org/rfc/rfc5905#section-4)). Only the part of a difference that the round trip
+//! cannot explain counts. A correction of drift therefore never overshoots, however slow or asymmetric the link is, and mesh time
+//! runs no faster than the fastest oscillator and no slower than the slowest.
+//!
+//! A gateway follows the median of these times, including its own. That one rule makes a new gateway adopt the mesh's
+//! time, cancels drift, and makes the smaller of two sides adopt the larger one's time when they meet. [`Source`]
+//! decides who has a vote, and [`Seniority`] breaks ties.
 //!
 //! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
@@ -16,278 +19,332 @@ use std::collections::BTreeMap;
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::{MeshMs, WallMs};
+use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
 use crate::input::MonoTime;
-use crate::limits::{CLOCK_READING_TTL_MS, CLOCK_SKEW_MS_MAX, EXCHANGE_MS};
-use crate::observe::mesh_event::{ClockState, MeshEvent};
+use crate::limits::{CLOCK_READING_TTL_MS, SEQ_MAX, TIME_TOLERANCE_MS};
 
-/// How far the local clock may be from the median, in milliseconds.
-const TOLERANCE_MS: u64 = CLOCK_SKEW_MS_MAX / 2;
-/// Variation in the round-trip time that is too small to matter: a tenth of the tolerance, in microseconds.
-const RTT_JITTER_US: u64 = TOLERANCE_MS * 1_000 / 10;
+/// What a gateway's time is based on. Only the gateways with the best source have a vote.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Source {
+    /// The gateway is joining, and proposes its wall clock's time in case the whole mesh is starting.
+    #[default]
+    Wall,
+    /// The gateway is joining, and proposes to continue the time in its state file.
+    File,
+    /// The gateway has joined, and issues timestamps.
+    Mesh,
+}
 
-/// The offset of a peer's wall clock from the local monotonic clock, as an interval.
+/// Decides which of two equally large sides keeps its time: the one that was once larger, or else the older one.
+///
+/// Both fields only grow, and a peer's copy is never newer than the original, so two sides cannot both give way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Seniority {
+    /// The most gateways that have shared this time at once.
+    gateways: u16,
+    /// For how many seconds this time has been running.
+    age_s: u32,
+}
+
+/// What a gateway tells its peers about its clocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClockReport {
+    /// The gateway's mesh time, or its proposal while it is joining.
+    pub(crate) time_ms: u64,
+    /// How far the gateway's wall clock is ahead of `time_ms`. Only used to tell operators about a wrong clock.
+    pub(crate) wall_ahead_ms: i64,
+    source: Source,
+    seniority: Seniority,
+}
+
+impl ClockReport {
+    /// Returns whether the times are small enough to be repeated in summaries. The margin lets the clocks keep running.
+    pub(crate) const fn is_valid(&self) -> bool {
+        self.time_ms <= SEQ_MAX / 4 && self.wall_ahead_ms.unsigned_abs() <= SEQ_MAX / 4
+    }
+}
+
+/// A peer's latest report.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    /// The interval's lower bound: the peer's wall clock when sending, minus the local monotonic clock on receipt.
-    earliest_us: i128,
+    report: ClockReport,
+    received_at: MonoTime,
+    /// The peer wrote the report at most this long before it was received.
     rtt_us: u64,
-    taken_at: MonoTime,
 }
 
 impl Reading {
-    fn new(now: MonoTime, wall: WallMs, rtt_us: u64) -> Self {
-        Self {
-            earliest_us: i128::from(wall.0) * 1_000 - i128::from(now.us),
-            rtt_us,
-            taken_at: now,
-        }
-    }
-
-    fn middle_us(&self) -> i128 {
-        self.earliest_us + i128::from(self.rtt_us / 2)
-    }
-
-    fn latest_us(&self) -> i128 {
-        // Add a millisecond, because the peer rounded its wall clock down.
-        self.earliest_us + i128::from(self.rtt_us) + 1_000
-    }
-
     fn is_valid(&self, now: MonoTime) -> bool {
-        now.since_ms(self.taken_at) <= CLOCK_READING_TTL_MS
+        now.since_ms(self.received_at) <= CLOCK_READING_TTL_MS
     }
 
-    /// Returns whether to keep this reading because `newer` is much less precise and does not contradict it.
-    fn is_better_than(&self, newer: &Self) -> bool {
-        let is_much_more_precise = newer.rtt_us > 2 * self.rtt_us + RTT_JITTER_US;
-        let overlaps =
-            newer.earliest_us <= self.latest_us() && self.earliest_us <= newer.latest_us();
-        let outlasts_next_exchange = self.is_valid(newer.taken_at.plus_ms(4 * EXCHANGE_MS));
+    /// Returns how far the peer's time is certain to be ahead of a local clock that runs `offset_us` ahead of the
+    /// monotonic clock. The result is negative if the peer is behind, and 0 if the round trip explains the difference.
+    fn lead_us(&self, offset_us: i128) -> i128 {
+        let local_us = i128::from(self.received_at.us) + offset_us;
+        let least_us = i128::from(self.report.time_ms) * 1_000 - local_us;
+        // Add a millisecond, because the peer rounded its time down.
+        let most_us = least_us + i128::from(self.rtt_us) + 1_000;
 
-        is_much_more_precise && overlaps && outlasts_next_exchange
-    }
-}
-
-/// How far the local clock is ahead of the median: the best estimate and its error bounds.
-#[derive(Clone, Copy, Debug, Default)]
-struct Skew {
-    ms: i64,
-    ms_min: i64,
-    ms_max: i64,
-}
-
-impl Skew {
-    /// Classifies the clock as wrong only if measurement error cannot explain the skew.
-    const fn state(self) -> ClockState {
-        if self.ms_min > TOLERANCE_MS as i64 {
-            ClockState::Ahead
-        } else if self.ms_max < -(TOLERANCE_MS as i64) {
-            ClockState::Behind
-        } else {
-            ClockState::Good
-        }
+        0.clamp(least_us, most_us)
     }
 }
 
-/// Tracks the peers' clocks, and whether the local clock agrees with them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Clock {
-    state: ClockState,
+/// One gateway's opinion about the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Vote {
+    /// How far the voter's time is certain to be ahead of the local mesh time.
+    lead_us: i128,
+    seniority: Seniority,
+    /// How much further away the voter's time may be.
+    uncertainty_us: u64,
+}
+
+/// A gateway's mesh time, and its readings of its peers' clocks.
+#[derive(Clone, Debug)]
+pub(crate) struct MeshClock {
+    /// Mesh time minus monotonic time.
+    offset_us: i128,
+    source: Source,
+    /// The offset that this gateway reports until it has joined. Reporting the offset that it has adopted instead would
+    /// give extra votes to whichever peer it happened to meet first.
+    proposed_offset_us: i128,
+    /// The seniority at `seniority_at`, from when it keeps ageing.
+    seniority: Seniority,
+    seniority_at: MonoTime,
+    /// The readings outlive their links for a few seconds, so that the order in which links break and return does not
+    /// decide the vote.
     readings: BTreeMap<ReplicaId, Reading>,
 }
 
-impl Clock {
-    pub(crate) const fn state(&self) -> ClockState {
-        self.state
+impl MeshClock {
+    /// Creates a clock that starts at the wall clock's time.
+    pub(crate) fn new(now: MonoTime, wall: WallMs) -> Self {
+        let offset_us = offset_us(now, wall.0);
+        Self {
+            offset_us,
+            source: Source::Wall,
+            proposed_offset_us: offset_us,
+            seniority: Seniority::default(),
+            seniority_at: now,
+            readings: BTreeMap::new(),
+        }
     }
 
-    /// Returns whether the gateway may issue timestamps, which it must not while its clock is ahead (clock rule a).
-    pub(crate) fn allows_ops(&self) -> bool {
-        self.state != ClockState::Ahead || mutant::is_active("ahead-publishes")
+    /// Returns the mesh time.
+    pub(crate) fn time(&self, now: MonoTime) -> MeshMs {
+        MeshMs(read_ms(now, self.offset_us))
     }
 
-    /// Records a peer's wall clock, which the peer read at most `rtt_us` ago.
-    pub(crate) fn record_reading(
+    /// Continues the time of a state file. Of several sections, the latest counts, so that no saved timestamp is in the
+    /// future.
+    pub(crate) fn resume_at(&mut self, now: MonoTime, time: MeshMs, is_first_section: bool) {
+        if is_first_section || time > self.time(now) {
+            self.offset_us = offset_us(now, time.0);
+            self.proposed_offset_us = self.offset_us;
+        }
+        self.source = self.source.max(Source::File);
+    }
+
+    /// Gives this gateway a full vote, because it has joined and issues timestamps.
+    pub(crate) const fn set_joined(&mut self) {
+        self.source = Source::Mesh;
+    }
+
+    /// Returns the report for an exchange.
+    pub(crate) fn report(&self, now: MonoTime, wall: WallMs) -> ClockReport {
+        let time_ms = read_ms(now, self.reported_offset_us());
+        ClockReport {
+            time_ms,
+            wall_ahead_ms: saturating_i64(i128::from(wall.0) - i128::from(time_ms)),
+            source: self.source,
+            seniority: self.seniority(now),
+        }
+    }
+
+    /// Records a report that `peer` wrote at most `rtt_us` ago. Returns whether the peer has a different time.
+    pub(crate) fn record(
         &mut self,
         now: MonoTime,
         peer: ReplicaId,
-        wall: WallMs,
+        report: ClockReport,
         rtt_us: u64,
-    ) {
-        let reading = Reading::new(now, wall, rtt_us);
-        let stored = self.readings.entry(peer).or_insert(reading);
+    ) -> bool {
+        let reading = Reading {
+            report,
+            received_at: now,
+            rtt_us,
+        };
+        self.readings.insert(peer, reading);
 
-        // Prefer a precise reading, so that one slow round trip cannot hide a wrong clock until the next exchange.
-        if !stored.is_better_than(&reading) {
-            *stored = reading;
+        !is_within_tolerance(reading.lead_us(self.offset_us))
+    }
+
+    /// Moves the time to the median of the votes. Returns the step in milliseconds if it exceeds the tolerance, which
+    /// means that this gateway has adopted another side's time.
+    pub(crate) fn follow_median(&mut self, now: MonoTime) -> Option<i64> {
+        self.readings.retain(|_, reading| reading.is_valid(now));
+        let mut votes = self.votes(now);
+        let winner = median(&mut votes);
+        let is_other_side = !is_within_tolerance(winner.lead_us);
+
+        // With no good time of its own, a gateway does best to assume that the delay is the same in both directions.
+        let mut step_us = winner.lead_us;
+        if is_other_side {
+            let guess_us = (winner.uncertainty_us / 2).min(TIME_TOLERANCE_MS * 1_000);
+            step_us += step_us.signum() * i128::from(guess_us);
         }
+        self.offset_us += step_us;
+
+        // All gateways of a side must claim the same seniority, or they would break a tie differently.
+        let seniority = side_seniority(&votes, winner);
+        if seniority != self.seniority(now) {
+            self.seniority = seniority;
+            self.seniority_at = now;
+        }
+
+        is_other_side.then(|| saturating_i64(step_us / 1_000))
     }
 
-    /// Returns whether the local clock is good and agrees with `peer`, in which case that peer's reading cannot change
-    /// the state.
-    pub(crate) fn is_confirmed_by(&self, ctx: &Context, peer: ReplicaId) -> bool {
-        let offset_ms = self.offset_ms(ctx.now, ctx.wall.0.into(), peer);
-        self.state == ClockState::Good
-            && offset_ms.is_some_and(|ms| ms.unsigned_abs() < TOLERANCE_MS)
-    }
+    /// Returns the votes of the gateways that have the best source. There is at least one.
+    fn votes(&self, now: MonoTime) -> Vec<Vote> {
+        let sources = self.readings.values().map(|reading| reading.report.source);
+        let best_source = sources.fold(self.source, Ord::max);
 
-    pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
-        self.readings.remove(&peer);
-    }
+        let mut votes = Vec::with_capacity(self.readings.len() + 1);
+        for reading in self.readings.values() {
+            if reading.report.source == best_source {
+                votes.push(Vote {
+                    lead_us: reading.lead_us(self.offset_us),
+                    seniority: reading.report.seniority,
+                    uncertainty_us: reading.rtt_us,
+                });
+            }
+        }
 
-    /// Compares the local clock with the live peers' clocks, and emits an event if its state changed.
-    pub(crate) fn update_state(&mut self, ctx: &mut Context, is_live: impl Fn(ReplicaId) -> bool) {
-        let skew = self.skew(ctx.now, ctx.wall, is_live).unwrap_or_default();
-        let state = skew.state();
-        if state != self.state {
-            self.state = state;
-            ctx.record_event(MeshEvent::Clock {
-                state,
-                ahead_ms: skew.ms,
+        let abstains = mutant::is_active("median-without-self") && !votes.is_empty();
+        if self.source == best_source && !abstains {
+            votes.push(Vote {
+                lead_us: self.reported_offset_us() - self.offset_us,
+                seniority: self.seniority(now),
+                uncertainty_us: 0,
             });
         }
+        votes
     }
 
-    /// Returns how far the local clock is ahead of the median, or `None` if no live peer has a valid reading.
-    pub(crate) fn ahead_ms(
+    fn reported_offset_us(&self) -> i128 {
+        if self.source == Source::Mesh {
+            self.offset_us
+        } else {
+            self.proposed_offset_us
+        }
+    }
+
+    fn seniority(&self, now: MonoTime) -> Seniority {
+        let elapsed_s = u32::try_from(now.since_ms(self.seniority_at) / 1_000).unwrap_or(u32::MAX);
+        Seniority {
+            age_s: self.seniority.age_s.saturating_add(elapsed_s),
+            ..self.seniority
+        }
+    }
+}
+
+/// Comparing wall clocks. The protocol does not depend on them, but operators read them in logs and on dashboards.
+impl MeshClock {
+    /// Returns how far a peer's wall clock is certain to be ahead of `wall`, or `None` without a recent reading.
+    pub(crate) fn peer_wall_ahead_ms(
         &self,
         now: MonoTime,
         wall: WallMs,
-        is_live: impl Fn(ReplicaId) -> bool,
+        peer: ReplicaId,
     ) -> Option<i64> {
-        Some(self.skew(now, wall, is_live)?.ms)
-    }
-
-    /// Returns how far a peer's clock is ahead of the local wall clock `wall_ms`, or `None` without a valid reading.
-    pub(crate) fn offset_ms(&self, now: MonoTime, wall_ms: i128, peer: ReplicaId) -> Option<i64> {
         let reading = self.readings.get(&peer)?;
         if !reading.is_valid(now) {
             return None;
         }
 
-        let peer_ms = (reading.middle_us() + i128::from(now.us)) / 1_000;
-        i64::try_from(peer_ms - wall_ms).ok()
+        let wall_ahead_us = i128::from(reading.report.wall_ahead_ms) * 1_000;
+        let lead_us = reading.lead_us(offset_us(now, wall.0) - wall_ahead_us);
+        Some(saturating_i64(lead_us / 1_000))
     }
 
-    /// Measures the local clock against the median clock. Returns `None` if no live peer has a valid reading.
-    fn skew(
-        &self,
-        now: MonoTime,
-        wall: WallMs,
-        is_live: impl Fn(ReplicaId) -> bool,
-    ) -> Option<Skew> {
-        let mut readings: Vec<Reading> = self
-            .readings
-            .iter()
-            .filter(|(peer, reading)| reading.is_valid(now) && is_live(**peer))
-            .map(|(_, reading)| *reading)
+    /// Returns how far `wall` is ahead of the median wall clock, or `None` if no peer has a recent reading.
+    pub(crate) fn wall_ahead_ms(&self, now: MonoTime, wall: WallMs) -> Option<i64> {
+        let peers = self.readings.keys();
+        let mut leads_ms: Vec<i64> = peers
+            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, *peer))
             .collect();
-        if readings.is_empty() {
+        if leads_ms.is_empty() {
             return None;
         }
+        leads_ms.push(0);
+        leads_ms.sort_unstable();
 
-        // The local clock gets a vote too.
-        if !mutant::is_active("median-without-self") {
-            readings.push(Reading::new(now, wall, 0));
-        }
-
-        // The median is monotonic in each input, so the medians of the readings' bounds are bounds on the true median.
-        Some(Skew {
-            ms: ms_ahead_of_median(now, wall, &mut readings, Reading::middle_us),
-            ms_min: ms_ahead_of_median(now, wall, &mut readings, Reading::latest_us),
-            ms_max: ms_ahead_of_median(now, wall, &mut readings, |reading| reading.earliest_us),
-        })
+        // Of two middle values, the clock that is further from mesh time is more likely to have gone wrong.
+        let mesh_lead_ms = saturating_i64(i128::from(self.time(now).0) - i128::from(wall.0));
+        let middle = &leads_ms[(leads_ms.len() - 1) / 2..=leads_ms.len() / 2];
+        let median_ms = middle.iter().min_by_key(|ms| ms.abs_diff(mesh_lead_ms))?;
+        Some(median_ms.saturating_neg())
     }
 }
 
-/// Returns how far `wall` is ahead of the median of `readings`, which must not be empty. `offset_us` selects the point
-/// to use from each reading's interval.
-fn ms_ahead_of_median(
-    now: MonoTime,
-    wall: WallMs,
-    readings: &mut [Reading],
-    offset_us: fn(&Reading) -> i128,
-) -> i64 {
-    let middle = (readings.len() - 1) / 2;
-    let (_, median, _) = readings.select_nth_unstable_by_key(middle, offset_us);
-    let median_wall_ms = (offset_us(median) + i128::from(now.us)) / 1_000;
+/// Returns the median of at least one vote. Of two middle votes, the more senior wins, and otherwise the later one,
+/// because a step forward never forces a gateway to discard its replica.
+fn median(votes: &mut [Vote]) -> Vote {
+    votes.sort_unstable();
+    if mutant::is_active("follows-latest-clock") {
+        return votes[votes.len() - 1];
+    }
 
-    let ahead_ms = i128::from(wall.0) - median_wall_ms;
-    ahead_ms.clamp(i64::MIN.into(), i64::MAX.into()) as i64
+    let earlier = votes[(votes.len() - 1) / 2];
+    let later = votes[votes.len() / 2];
+    if side_seniority(votes, earlier) > side_seniority(votes, later) {
+        earlier
+    } else {
+        later
+    }
+}
+
+/// Returns the seniority of the gateways that share a `member`'s time. It is the highest that any of them claims, because
+/// the other claims are merely out of date.
+fn side_seniority(votes: &[Vote], member: Vote) -> Seniority {
+    let side = votes
+        .iter()
+        .filter(|vote| is_within_tolerance(vote.lead_us - member.lead_us));
+
+    let mut seniority = Seniority {
+        gateways: u16::try_from(side.clone().count()).unwrap_or(u16::MAX),
+        age_s: 0,
+    };
+    for vote in side {
+        seniority.gateways = seniority.gateways.max(vote.seniority.gateways);
+        seniority.age_s = seniority.age_s.max(vote.seniority.age_s);
+    }
+    seniority
+}
+
+fn is_within_tolerance(difference_us: i128) -> bool {
+    difference_us.abs() <= i128::from(TIME_TOLERANCE_MS) * 1_000
+}
+
+/// Returns the offset from the monotonic clock of a clock that reads `time_ms` at `now`.
+fn offset_us(now: MonoTime, time_ms: u64) -> i128 {
+    i128::from(time_ms) * 1_000 - i128::from(now.us)
+}
+
+/// Reads a clock that runs `offset_us` ahead of the monotonic clock.
+fn read_ms(now: MonoTime, offset_us: i128) -> u64 {
+    let time_ms = (i128::from(now.us) + offset_us) / 1_000;
+    time_ms.clamp(0, u64::MAX.into()) as u64
+}
+
+fn saturating_i64(value: i128) -> i64 {
+    value.clamp(i64::MIN.into(), i64::MAX.into()) as i64
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn read(clock: &mut Clock, now_ms: u64, walls: &[u64], rtt_ms: u64) {
-        for (peer, wall) in (0..).map(ReplicaId).zip(walls) {
-            clock.record_reading(
-                MonoTime::from_ms(now_ms),
-                peer,
-                WallMs(*wall),
-                rtt_ms * 1_000,
-            );
-        }
-    }
-
-    fn ahead_ms(clock: &Clock, now_ms: u64, own: u64) -> Option<i64> {
-        clock.ahead_ms(MonoTime::from_ms(now_ms), WallMs(own), |_| true)
-    }
-
-    fn state(own: u64, others: &[u64], rtt_ms: u64) -> ClockState {
-        let mut clock = Clock::default();
-        read(&mut clock, 0, others, rtt_ms);
-        let skew = clock.skew(MonoTime::default(), WallMs(own), |_| true);
-        skew.expect("readings").state()
-    }
-
-    #[test]
-    fn a_slow_minority_silences_no_healthy_gateway_p11() {
-        assert_eq!(state(10_000, &[10_000, 0], 0), ClockState::Good);
-        assert_eq!(state(0, &[10_000, 10_000], 0), ClockState::Behind);
-    }
-
-    #[test]
-    fn of_two_gateways_the_faster_is_silent() {
-        assert_eq!(state(10_000, &[0], 0), ClockState::Ahead);
-        assert_eq!(state(0, &[10_000], 0), ClockState::Good);
-    }
-
-    #[test]
-    fn a_clock_is_wrong_only_if_the_round_trip_cannot_explain_the_difference() {
-        for (own, expected) in [
-            (9_740, ClockState::Behind),
-            (9_760, ClockState::Good),
-            (11_240, ClockState::Good),
-            (11_260, ClockState::Ahead),
-        ] {
-            assert_eq!(state(own, &[10_000, 10_000], 1_000), expected, "{own}");
-        }
-    }
-
-    #[test]
-    fn an_imprecise_reading_replaces_only_a_contradicted_or_old_one() {
-        for (now_ms, peers, expected) in [
-            (1_000, 11_000, 400),
-            (1_000, 5_000, 5_900),
-            (4_900, 14_900, -100),
-        ] {
-            let mut clock = Clock::default();
-            read(&mut clock, 0, &[10_000; 2], 0);
-            read(&mut clock, now_ms, &[peers; 2], 1_000);
-            assert_eq!(ahead_ms(&clock, now_ms, 10_400 + now_ms), Some(expected));
-        }
-    }
-
-    #[test]
-    fn a_step_of_the_local_clock_is_detected_at_once_and_old_readings_are_ignored() {
-        let mut clock = Clock::default();
-        read(&mut clock, 0, &[1_000; 2], 100);
-        assert_eq!(ahead_ms(&clock, 2_000, 3_050), Some(0));
-        assert_eq!(ahead_ms(&clock, 2_000, 9_050), Some(6_000));
-        assert_eq!(ahead_ms(&clock, CLOCK_READING_TTL_MS + 1, 0), None);
-    }
-}
+mod tests;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
-use covey_crdt::timestamp::{Timestamp, WallMs};
+use covey_crdt::timestamp::{MeshMs, Timestamp, WallMs};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
@@ -24,7 +24,9 @@ use crate::wire::Message;
 pub(crate) struct Context {
     /// The monotonic time of the current input.
     pub(crate) now: MonoTime,
-    /// The wall clock time of the current input.
+    /// The mesh time of the current input.
+    pub(crate) time: MeshMs,
+    /// The wall clock time of the current input, which is only used for reports to people.
     pub(crate) wall: WallMs,
     /// The identity under which the node currently writes ops.
     pub(crate) replica_id: ReplicaId,
@@ -42,6 +44,7 @@ impl Context {
     pub(crate) fn new(replica_id: ReplicaId, seed: u64, now: MonoTime, wall: WallMs) -> Self {
         Self {
             now,
+            time: MeshMs(wall.0),
             wall,
             replica_id,
             sizes: Sizes::default(),
@@ -54,7 +57,7 @@ impl Context {
     }
 
     /// Switches to a new replica ID, resets the counters and resumes replication.
-    pub(crate) fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
+    pub(crate) fn adopt_replica_id(&mut self, replica_id: ReplicaId) {
         // Queued frames were meant for links that are now closed. The host still needs all other outputs.
         self.outbox.retain(|output| {
             !matches!(
@@ -64,8 +67,6 @@ impl Context {
         });
 
         self.replica_id = replica_id;
-        self.now = self.now.max(now);
-        self.wall = wall;
         self.is_halted = false;
         self.counters = Counters::default();
     }
@@ -126,14 +127,14 @@ impl Context {
         self.output(Output::NewReplicaId { reason, after_ms });
     }
 
-    /// Returns whether a timestamp is further ahead of the local clock than the tolerated skew.
+    /// Returns whether a timestamp is further ahead of mesh time than the tolerated skew.
     pub(crate) const fn is_future(&self, timestamp: Timestamp) -> bool {
-        timestamp.hlc.ms() > self.wall.0.saturating_add(CLOCK_SKEW_MS_MAX)
+        timestamp.hlc.ms() > self.time.0.saturating_add(CLOCK_SKEW_MS_MAX)
     }
 
     /// Returns whether a gateway that still lacks an op with this timestamp is catching up.
     pub(crate) const fn is_old(&self, timestamp: Timestamp) -> bool {
-        timestamp.hlc.ms() + CATCH_UP_LAG_MS < self.wall.0
+        timestamp.hlc.ms() + CATCH_UP_LAG_MS < self.time.0
     }
 
     /// Returns the time `delay_ms` from now, with ±12.5 % jitter.
@@ -167,7 +168,7 @@ mod tests {
         let mut ctx = Context::new(ReplicaId(1), 0, MonoTime::default(), WallMs(0));
         ctx.send_frame(ReplicaId(2), Class::Control, Bytes::from_static(b"request"));
         ctx.request_replica_id(NewReplicaId::Cloned, 0);
-        ctx.adopt_replica_id(ReplicaId(3), MonoTime::default(), WallMs(0));
+        ctx.adopt_replica_id(ReplicaId(3));
         assert!(matches!(
             ctx.poll_output(),
             Some(Output::NewReplicaId { .. })

@@ -26,7 +26,7 @@ pub(crate) fn expire_idle(
     members: &Members,
     config: &NodeConfig,
 ) {
-    let Some(cutoff_ms) = ctx.wall.0.checked_sub(config.placement_ttl_ms) else {
+    let Some(cutoff_ms) = ctx.time.0.checked_sub(config.placement_ttl_ms) else {
         return;
     };
     let cutoff = Timestamp {

@@ -110,9 +110,14 @@ pub const GONE_MS: u64 = 15 * 60_000;
 /// How many departed gateways can be displayed in addition to a full mesh.
 pub(crate) const DEPARTED_GATEWAYS_MAX: usize = 256;
 /// How long a reading of a peer's clock stays valid.
-pub(crate) const CLOCK_READING_TTL_MS: u64 = 5_000;
-/// The tolerated clock skew. Ops whose timestamps are further in the future are held until the local clock catches up.
-pub const CLOCK_SKEW_MS_MAX: u64 = 500;
+pub const CLOCK_READING_TTL_MS: u64 = 5_000;
+/// Gateways whose mesh times differ by more than this are on different sides, rather than drifting apart.
+pub const TIME_TOLERANCE_MS: u64 = 250;
+/// Ops whose timestamps are further ahead of mesh time than this are held until their time arrives.
+pub const CLOCK_SKEW_MS_MAX: u64 = 2 * TIME_TOLERANCE_MS;
+/// A gateway whose timestamps are further ahead than this after its mesh time stepped back discards its replica (R8).
+/// Otherwise, it waits for the time to catch up with them.
+pub const REPLICA_AHEAD_MS_MAX: u64 = 3_000;
 /// How long a joining gateway looks for peers before it becomes ready without any (R7).
 pub const JOIN_ALONE_AFTER_MS: u64 = 3_000;
 /// How long a joining gateway waits before it becomes ready if all its peers are joining too (R7).

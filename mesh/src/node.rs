@@ -29,20 +29,20 @@ use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, ZoneName};
 use covey_crdt::mutant;
 use covey_crdt::op::Op;
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde_bytes::ByteBuf;
 
-pub use self::saved::{Restore, RestoreError, Save};
+pub use self::saved::{MalformedSection, Restore, Save};
 use crate::class::Class;
-use crate::clock::Clock;
+use crate::clock::MeshClock;
 use crate::context::Context;
 use crate::events::feed::Role;
 use crate::events::{Events, can_hand_off, decline};
 use crate::idle_placements::expire_idle;
 use crate::input::{Input, Link, Local, Member, MonoTime};
 use crate::limits::{
-    ALL_FEEDS_PERIOD_MS, CLOCK_SKEW_MS_MAX, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS,
-    REPLICA_IDS_PER_FRAME, SEQ_MAX, Sizes,
+    ALL_FEEDS_PERIOD_MS, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS, REPLICA_AHEAD_MS_MAX,
+    REPLICA_IDS_PER_FRAME, Sizes,
 };
 use crate::load::Loads;
 use crate::log::Logs;
@@ -51,7 +51,7 @@ pub use crate::node_config::NodeConfig;
 pub use crate::observe::directory::Directory;
 use crate::observe::gossip::Observer;
 use crate::observe::inspection::{Page, Query};
-use crate::observe::mesh_event::{ClockState, MeshEvent, RepairReason};
+use crate::observe::mesh_event::{MeshEvent, RepairReason};
 use crate::observe::pages;
 use crate::observe::report::Components;
 use crate::observe::seeds::SeedView;
@@ -68,8 +68,8 @@ use crate::wire::{
 };
 use crate::workers::Workers;
 
-/// How far the wall clock and the monotonic clock can appear to drift apart because both are rounded to milliseconds.
-const CLOCK_ROUNDING_MS: u64 = 2;
+/// How far two monotonic clocks can drift apart while a peer holds an echo, in microseconds.
+const ECHO_DRIFT_US: u64 = 1_000;
 /// How many characters of a foreign cluster's name are kept for display.
 const CLUSTER_NAME_CHARS_MAX: usize = 64;
 
@@ -80,8 +80,8 @@ pub struct Node {
     pub(crate) ctx: Context,
     /// Linked peers and their exchange schedule.
     pub(crate) members: Members,
-    /// Clock skew detection.
-    pub(crate) clock: Clock,
+    /// Mesh time, from which timestamps are taken.
+    pub(crate) clock: MeshClock,
     /// The replica, its version vector and the op logs.
     pub(crate) logs: Logs,
     /// Repair sessions, which also determine the replica's phase.
@@ -117,7 +117,7 @@ impl Node {
         let mut node = Self {
             ctx: Context::new(replica_id, seed, now, wall),
             members: Members::default(),
-            clock: Clock::default(),
+            clock: MeshClock::new(now, wall),
             logs: Logs::default(),
             repair: Repair::new(now, config.expect_peers),
             events: Events::default(),
@@ -134,6 +134,7 @@ impl Node {
 
         node.set_sizes(Sizes::default());
         node.pace.record_activity(now);
+        node.ctx.output(Output::Time(node.ctx.time));
         node.finish_turn();
         node
     }
@@ -179,12 +180,8 @@ impl Node {
             self.logs.trim(&self.ctx);
         }
 
-        // Any step can halt the node, including `set_time` if the wall clock jumped back.
-        if self.ctx.is_halted {
-            self.on_input_while_halted(input);
-        } else {
-            self.on_input(input);
-        }
+        // Any step can halt the node.
+        self.on_input(input);
         let ran_maintenance = !self.ctx.is_halted && self.run_timers();
 
         if !self.ctx.is_halted {
@@ -283,20 +280,20 @@ impl Node {
 
     /// Switches to a new replica ID in response to [`Output::NewReplicaId`]. The host must close all links first.
     ///
-    /// The node keeps its replica unless the replica has timestamps in the future, as it does after
-    /// [`NewReplicaId::ClockStepped`], or was restored from outdated saved state (P17).
+    /// The node keeps its replica, except after [`NewReplicaId::ClockStepped`] and
+    /// [`NewReplicaId::SavedStateOutdated`].
     pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
-        let is_outdated = self.repair.saved.is_outdated();
-        let discard_replica = is_outdated || self.has_future_timestamps(wall);
+        let discard_replica = self.repair.saved.is_outdated();
 
         let peers: Vec<_> = self.members.peers.keys().copied().collect();
         for peer in peers {
             self.on_link_down(peer);
         }
 
-        self.ctx.adopt_replica_id(replica_id, now, wall);
+        self.set_time(now, wall);
+        self.ctx.adopt_replica_id(replica_id);
         self.members.has_accepted_any_peer = false;
-        if is_outdated {
+        if discard_replica {
             self.events.stop_subscribers(&mut self.ctx, &mut self.logs);
         }
         self.logs.adopt_replica_id(&mut self.ctx, discard_replica);
@@ -307,33 +304,31 @@ impl Node {
         self.finish_turn();
     }
 
-    /// Returns whether the node has issued or applied timestamps that are too far ahead of `wall`.
-    const fn has_future_timestamps(&self, wall: WallMs) -> bool {
-        self.logs.clock().ms() > wall.0.saturating_add(CLOCK_SKEW_MS_MAX / 2)
+    fn set_time(&mut self, now: MonoTime, wall: WallMs) {
+        self.ctx.now = self.ctx.now.max(now);
+        self.ctx.time = self.clock.time(self.ctx.now);
+        self.ctx.wall = wall;
     }
 
-    /// Updates the current time, and checks whether the wall clock jumped relative to the monotonic clock.
-    fn set_time(&mut self, now: MonoTime, wall: WallMs) {
-        let expected_wall_ms = self.ctx.wall.0.saturating_add(now.since_ms(self.ctx.now));
-        self.ctx.now = self.ctx.now.max(now);
-        self.ctx.wall = wall;
-        if wall.0.abs_diff(expected_wall_ms) <= CLOCK_ROUNDING_MS {
-            return;
+    /// Moves mesh time to the median of the gateways' times (P11), and tells the host.
+    fn follow_mesh_time(&mut self) {
+        let step_ms = self.clock.follow_median(self.ctx.now);
+        self.ctx.time = self.clock.time(self.ctx.now);
+        self.ctx.output(Output::Time(self.ctx.time));
+
+        if let Some(step_ms) = step_ms {
+            self.ctx.record_event(MeshEvent::TimeAdopted { step_ms });
         }
 
-        self.check_clock_skew();
-
-        // Timestamps never decrease, so after a large jump back all new ops would be dated in the future. Start over
-        // with a new replica ID instead (R8).
-        let jumped_back = wall.0 < expected_wall_ms && !mutant::is_active("step-back-ignored");
-        if jumped_back && self.has_future_timestamps(wall) {
+        // Timestamps never decrease, so after a large step back all new ops would be dated in the future, and no peer
+        // would accept them. Start over with the peers' state instead (R8).
+        let ahead_ms = self.logs.clock().ms().saturating_sub(self.ctx.time.0);
+        if ahead_ms > REPLICA_AHEAD_MS_MAX && !mutant::is_active("step-back-ignored") {
+            self.repair
+                .saved
+                .set_outdated(&self.logs.replica, step_ms.unwrap_or(0));
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
         }
-    }
-
-    fn check_clock_skew(&mut self) {
-        self.clock
-            .update_state(&mut self.ctx, |peer| self.members.is_live(peer));
     }
 
     /// Dispatches an event from the local gateway, and schedules a push to peers if it changed any soft state.
@@ -405,13 +400,9 @@ impl Node {
 
     /// Handles a local event that may add ops to this gateway's log.
     fn on_worker_event(&mut self, event: Local) {
-        self.workers.on_local(
-            &mut self.ctx,
-            &mut self.logs,
-            event,
-            self.repair.has_joined(),
-            self.clock.allows_ops(),
-        );
+        let has_joined = self.repair.has_joined();
+        self.workers
+            .on_local(&mut self.ctx, &mut self.logs, event, has_joined);
     }
 
     /// Fetches the subscriber state for `worker` from a live peer that reports a working subscriber.
@@ -526,7 +517,6 @@ impl Node {
         }
 
         self.loads.forget_peer(replica_id);
-        self.clock.forget_peer(replica_id);
         self.repair.on_link_down(&mut self.ctx, replica_id);
         self.events
             .on_link_down(&mut self.ctx, &mut self.logs, replica_id);
@@ -573,7 +563,11 @@ impl Node {
 
     /// Runs each component's periodic work: retries, timeouts, feed ownership and expiry.
     fn maintain(&mut self) {
-        self.check_clock_skew();
+        self.follow_mesh_time();
+        if self.ctx.is_halted {
+            return;
+        }
+
         self.logs.apply_all_held(&mut self.ctx);
         self.request_missing();
 
@@ -595,10 +589,8 @@ impl Node {
         self.events
             .maintain(ctx, logs, members, &self.loads, &self.config, is_ready);
 
-        // Expiry deletes state on every gateway, so it requires a clean replica and a trustworthy clock.
-        let may_expire = is_ready
-            && self.repair.phase() == Phase::Clean
-            && self.clock.state() == ClockState::Good;
+        // Expiry deletes state on every gateway, so it requires a clean replica.
+        let may_expire = is_ready && self.repair.phase() == Phase::Clean;
         if may_expire {
             self.unlisted
                 .remove_departed(ctx, logs, &self.loads, &mut self.workers);
@@ -652,9 +644,7 @@ impl Node {
     fn finish_turn(&mut self) {
         let Self { ctx, logs, .. } = self;
 
-        let may_publish =
-            self.repair.has_joined() && !self.workers.has_left && self.clock.allows_ops();
-        if may_publish {
+        if self.repair.has_joined() && !self.workers.has_left {
             self.events.publish_cache_clears(ctx, logs);
             for (worker, record) in self.repair.saved.take_labels() {
                 self.workers.republish_labels(ctx, logs, worker, record);
@@ -669,8 +659,7 @@ impl Node {
 
         // Handle the local events that were queued while the node was joining or halted.
         if self.repair.has_joined() && self.workers.has_waiting() {
-            self.workers
-                .handle_waiting(ctx, logs, self.clock.allows_ops());
+            self.workers.handle_waiting(ctx, logs);
             logs.emit_changes(ctx);
         }
 
@@ -685,6 +674,7 @@ impl Node {
         // A node that has just joined can act as a donor. Tell the joining peers right away, because donors are scarce
         // while a large mesh starts up.
         if self.last_phase == Phase::Joining {
+            self.clock.set_joined();
             self.members.exchange_with_joining(self.ctx.now);
         }
 
@@ -719,10 +709,10 @@ impl Node {
         self.pace.is_idle(self.ctx.now)
     }
 
-    /// Returns how the local clock compares with the peers' clocks.
+    /// Returns the node's mesh time.
     #[must_use]
-    pub const fn clock(&self) -> ClockState {
-        self.clock.state()
+    pub fn time(&self, now: MonoTime) -> MeshMs {
+        self.clock.time(now)
     }
 
     /// Returns the node's configuration.
@@ -834,7 +824,7 @@ impl Node {
         self.logs.gateways.held_bytes() + self.logs.feeds.held_bytes()
     }
 
-    /// Returns whether any op is waiting for the local clock to catch up with its timestamp.
+    /// Returns whether any op is waiting for mesh time to catch up with its timestamp.
     #[must_use]
     pub fn waits_for_clock(&self) -> bool {
         self.logs.waits_for_clock(&self.ctx)
@@ -1006,7 +996,7 @@ impl Node {
 /// Sending and receiving exchanges.
 ///
 /// A gateway sends each peer an exchange about four times a second while its state is changing, and once per heartbeat
-/// otherwise. Exchanges reveal missed ops, wrong clocks, and replicas that differ despite equal version vectors. Each
+/// otherwise. Exchanges reveal missed ops, different times, and replicas that differ despite equal version vectors. Each
 /// feed position comes with a digest, which also reveals conflicting states at the same position.
 impl Node {
     fn send_due_exchanges(&mut self) {
@@ -1052,7 +1042,7 @@ impl Node {
             name: self.config.name.to_string(),
             cluster: self.config.cluster.clone(),
             block_bytes: self.config.block_bytes,
-            wall_ms: self.ctx.wall.0,
+            clock: self.clock.report(now, self.ctx.wall),
             // Each side echoes the other's clock to measure the round trip. Zero is reserved for "nothing to echo".
             mono_us: now.us.max(1),
             echo_us: last_received.map_or(0, |last| last.mono_us),
@@ -1095,12 +1085,7 @@ impl Node {
         // A correct peer is always above its own watermark. Adopting a bogus watermark could force every gateway in the
         // mesh to take a new replica ID.
         let watermark = ReplicaId::from(exchange.watermark);
-        if watermark >= from {
-            return self.ctx.reject_frame(from);
-        }
-
-        // Our summaries repeat the peer's clock offset. Leave a margin, because the peer's clock keeps running.
-        if exchange.wall_ms > SEQ_MAX / 2 {
+        if watermark >= from || !exchange.clock.is_valid() {
             return self.ctx.reject_frame(from);
         }
 
@@ -1108,6 +1093,10 @@ impl Node {
             return;
         }
         self.record_peer_clock(from, exchange);
+        if self.ctx.is_halted {
+            return;
+        }
+
         self.record_peer_state(from, exchange, phase, digest);
         if self.members.is_delivering_bulk(&self.ctx, from) {
             self.repair.donor.extend_permit(self.ctx.now, from);
@@ -1235,22 +1224,20 @@ impl Node {
         true
     }
 
-    /// Records the round-trip time and the peer's wall clock from an exchange, and rechecks the local clock if
-    /// necessary.
+    /// Records the round-trip time and the peer's time from an exchange.
     fn record_peer_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
         let now = self.ctx.now;
-        if let Some(rtt_us) = round_trip_us(now, exchange) {
-            self.clock
-                .record_reading(now, from, WallMs(exchange.wall_ms), rtt_us);
-            if let Some(peer) = self.members.peers.get_mut(&from) {
-                peer.rtt_us = Some(rtt_us);
-            }
+        let Some(rtt_us) = round_trip_us(now, exchange) else {
+            return;
+        };
+        if let Some(peer) = self.members.peers.get_mut(&from) {
+            peer.rtt_us = Some(rtt_us);
         }
 
-        // The check takes a median over all peers, so running it for every exchange would be quadratic in the mesh
-        // size.
-        if !self.clock.is_confirmed_by(&self.ctx, from) {
-            self.check_clock_skew();
+        // Taking the median for every exchange would be quadratic in the mesh size, so drift waits for maintenance.
+        let has_other_time = self.clock.record(now, from, exchange.clock, rtt_us);
+        if has_other_time {
+            self.follow_mesh_time();
         }
     }
 
@@ -1379,7 +1366,8 @@ fn round_trip_us(now: MonoTime, exchange: &Exchange) -> Option<u64> {
     }
 
     let since_sent_us = now.us.checked_sub(exchange.echo_us)?;
-    since_sent_us.checked_sub(exchange.held_us)
+    let is_plausible = exchange.held_us <= since_sent_us.saturating_add(ECHO_DRIFT_US);
+    is_plausible.then(|| since_sent_us.saturating_sub(exchange.held_us))
 }
 
 /// Makes a peer's cluster name safe to display, by removing control characters and truncating it.

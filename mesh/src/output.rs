@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use covey_crdt::change::Change;
 use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::timestamp::MeshMs;
 
 use crate::class::Class;
 use crate::events::feed::Role;
@@ -17,7 +18,7 @@ use crate::observe::mesh_event::MeshEvent;
 /// keeps its replica, except after [`Self::ClockStepped`] and [`Self::SavedStateOutdated`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NewReplicaId {
-    /// The wall clock jumped back past timestamps that were already issued or applied (R8).
+    /// The gateway adopted another side's mesh time, which is earlier than the timestamps in its replica (R8).
     ClockStepped,
     /// A peer has more ops from this replica ID than the node remembers writing, so the process must have been restored
     /// from a snapshot (R3).
@@ -125,6 +126,9 @@ pub enum Output {
         /// The register. The value is empty if the register was removed or the peer is no longer live.
         register: Register,
     },
+    /// The current mesh time. Repeated at least once per heartbeat, and whenever it steps. In between, it advances with
+    /// the monotonic clock.
+    Time(MeshMs),
     /// A command for the host's KV event subscribers.
     Feed(FeedCommand),
     /// An event to record in metrics and logs.

@@ -1,9 +1,8 @@
 //! [`Pace`]: slows down periodic work when nothing is happening, so that an idle mesh uses little CPU.
 //!
 //! An idle node does all its periodic work (exchanges, summaries and maintenance) at a single *heartbeat*. Heartbeats
-//! are aligned to multiples of [`HEARTBEAT_MS`] on the wall clock, so that frames from all peers arrive together. This
-//! matters because waking a thread costs more than handling a frame. Clock skew loses this saving but does no other
-//! harm. New ops never wait for a heartbeat.
+//! are aligned to multiples of [`HEARTBEAT_MS`] in mesh time, so that frames from all peers arrive together. This
+//! matters because waking a thread costs more than handling a frame. New ops never wait for a heartbeat.
 
 use covey_crdt::digest::Digest;
 
@@ -36,7 +35,7 @@ impl Pace {
     /// Schedules the next heartbeat if the previous one has passed.
     pub(crate) fn advance(&mut self, ctx: &Context) {
         if self.heartbeat_at <= ctx.now {
-            self.heartbeat_at = ctx.now.plus_ms(HEARTBEAT_MS - ctx.wall.0 % HEARTBEAT_MS);
+            self.heartbeat_at = ctx.now.plus_ms(HEARTBEAT_MS - ctx.time.0 % HEARTBEAT_MS);
         }
     }
 

@@ -17,6 +17,7 @@ use serde_bytes::ByteBuf;
 use smol_str::SmolStr;
 
 use self::extensible::Extensible;
+use crate::clock::ClockReport;
 use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION, WIRE_VERSION_MIN};
 use crate::observe::summary::Summary;
 
@@ -69,7 +70,7 @@ pub(crate) struct Exchange {
     pub name: String,
     pub cluster: String,
     pub block_bytes: u32,
-    pub wall_ms: u64,
+    pub clock: ClockReport,
     /// The sender's monotonic clock. The receiver echoes it so that the sender can measure the round trip.
     pub mono_us: u64,
     /// The last `mono_us` that the sender got from the receiver, or 0 if there was none.

@@ -6,8 +6,8 @@
 //! Starting a new incarnation discards everything known about the cache. A worker is removed by starting an incarnation
 //! with a special boot ID, which acts as a tombstone.
 //!
-//! Every op needs a trustworthy timestamp. Events are therefore queued until the gateway has joined the mesh (clock
-//! rule e), and dropped while its clock is ahead (clock rule a). Neither case delays a request.
+//! Every op needs a trustworthy timestamp. Events are therefore queued until the gateway has joined the mesh and
+//! adopted its time (R7). This does not delay a request.
 //!
 //! Only the newest 4,096 tombstones are kept (R5), so an old op or replica can resurrect a removed worker. Replicas
 //! with equal version vectors may then differ until the next repair session. Such a worker is then treated like any
@@ -54,12 +54,11 @@ impl Workers {
         logs: &mut Logs,
         event: Local,
         has_joined: bool,
-        clock_allows_ops: bool,
     ) {
         let can_publish = has_joined && logs.can_publish(ctx);
 
         if can_publish || mutant::is_active("timestamps-before-joining") {
-            self.handle(ctx, logs, event, clock_allows_ops);
+            self.handle(ctx, logs, event);
         } else if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back(event);
         } else {
@@ -114,30 +113,22 @@ impl Workers {
     }
 
     /// Handles the queued events. If the node needs a new replica ID partway through, the rest stay queued.
-    pub(crate) fn handle_waiting(
-        &mut self,
-        ctx: &mut Context,
-        logs: &mut Logs,
-        clock_allows_ops: bool,
-    ) {
+    pub(crate) fn handle_waiting(&mut self, ctx: &mut Context, logs: &mut Logs) {
         while logs.can_publish(ctx)
             && let Some(event) = self.waiting.pop_front()
         {
-            self.handle(ctx, logs, event, clock_allows_ops);
+            self.handle(ctx, logs, event);
         }
     }
 
-    /// Publishes the ops for an event, unless the gateway is shutting down or its clock is ahead.
+    /// Publishes the ops for an event, unless the gateway is shutting down.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the other events do not affect worker records"
     )]
-    fn handle(&mut self, ctx: &mut Context, logs: &mut Logs, event: Local, clock_allows_ops: bool) {
+    fn handle(&mut self, ctx: &mut Context, logs: &mut Logs, event: Local) {
         if self.has_left {
             return;
-        }
-        if !clock_allows_ops {
-            return report_dropped(ctx, DropReason::Clock);
         }
 
         match event {

@@ -66,7 +66,7 @@ pub struct DiffReply {
 
 impl DiffReply {
     /// Returns the latest timestamp in the state that this reply carries, or `None` if there is none. The receiver must
-    /// not merge a reply that is too far ahead of its clock.
+    /// not merge a reply that is too far ahead of its mesh time.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
         let mut newest = self.tombstone_watermark;

@@ -13,7 +13,7 @@ use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
-use covey_crdt::timestamp::{Hlc, LruRank, Timestamp, WallMs, Watermark};
+use covey_crdt::timestamp::{Hlc, LruRank, MeshMs, Timestamp, Watermark};
 use covey_crdt::worker::WorkerMeta;
 use proptest::prelude::*;
 
@@ -341,7 +341,7 @@ impl HistoryBuilder {
     fn act(&mut self, action: &Action) {
         let index = action.replica_id;
         self.wall_clocks_ms[index] += action.wait_ms;
-        self.clocks[index] = self.clocks[index].tick(WallMs(self.wall_clocks_ms[index]));
+        self.clocks[index] = self.clocks[index].tick(MeshMs(self.wall_clocks_ms[index]));
         let fresh = Timestamp {
             hlc: self.clocks[index],
             replica_id: replica_id(index),

@@ -1,10 +1,10 @@
-// Ten faults for a five-gateway fleet. Each defines how it is healed, and what the dashboard on gw-1 must show.
+// Faults for a five-gateway fleet. Each defines how it is healed, and what the dashboard on gw-1 must show.
 //
 // - `fleet` holds options for `Fleet.start`, and `prepare` modifies the fleet before its processes start.
 // - `incidents` lists the expected kinds in order, each with a pattern for its location. No others may appear.
 // - `serving` and `verdict` are the expected verdicts, if the fault changes them.
 import { randomBytes } from 'node:crypto';
-import { existsSync, readFileSync, readdirSync } from 'node:fs';
+import { readFileSync } from 'node:fs';
 
 import { Dns } from './dns.mjs';
 
@@ -22,21 +22,6 @@ export const FAULTS = [
     verdict: 'partitioned',
     inject: (fleet) => fleet.switch.cut(1, 2),
     heal: (fleet) => fleet.switch.heal(),
-  },
-  {
-    name: 'wrong-clock',
-    incidents: { wrong_clock: /^gw-3$/ },
-    verdict: 'degraded',
-    prepare(fleet) {
-      fleet.gateways[2].env = {
-        LD_PRELOAD: libfaketime(),
-        FAKETIME_TIMESTAMP_FILE: fleet.file('clock', '+0'),
-        FAKETIME_CACHE_DURATION: '1',
-        FAKETIME_DONT_FAKE_MONOTONIC: '1',
-      };
-    },
-    inject: (fleet) => fleet.file('clock', '+30'),
-    heal: (fleet) => fleet.file('clock', '+0'),
   },
   {
     name: 'dead-worker',
@@ -122,12 +107,4 @@ function tokenizer(fleet, name, prefix) {
     JSON.stringify({ ...model.config, chat_template: prefix + model.config.chat_template }),
   );
   return path.slice(0, path.lastIndexOf('/'));
-}
-
-function libfaketime() {
-  const paths = ['', ...readdirSync('/usr/lib')].map((folder) => `/usr/lib/${folder}/faketime/libfaketimeMT.so.1`);
-  const path = process.env.LIBFAKETIME ?? paths.find(existsSync);
-  if (!path)
-    throw new Error('no libfaketime: install the package of this name, or set LIBFAKETIME to libfaketimeMT.so.1');
-  return path;
 }

@@ -37,11 +37,11 @@ export const TERMS = {
   mesh: 'The gateways and the links between them. Each gateway keeps a replica of what the workers have cached. The mesh has converged when all replicas are in sync, apart from updates in flight.',
   replica: "One gateway's copy of the shared state, which records which worker has cached which prompts.",
   propagation:
-    "The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner. The measurement includes any difference between the gateways' clocks.",
+    "The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner.",
   'mesh traffic':
     'The mean amount of data that a gateway sends to all its peers, without packet headers and retransmissions. Repair is the copying of state to a new or outdated gateway.',
   recovery:
-    'How long the gateways needed to get back in sync once all links and clocks worked again. The whole disruption also includes the fault, such as a partition or a crash.',
+    'How long the gateways needed to get back in sync once all links worked again. The whole disruption also includes the fault, such as a partition or a crash.',
   links:
     'Every pair of gateways has one QUIC connection, which measures its round-trip time and packet loss. The worse direction is shown. A gateway that is short of CPU also makes its links slow. Slow and lossy links delay updates, but never requests, and raise an incident only if a gateway falls behind.',
 

@@ -9,7 +9,7 @@ export type Change = {
   text: string,
 };
 
-export type Condition = "differs" | "isolated" | "unreachable" | "wrong_clock" | "syncing" | "lagging" | "link_down" | "in_sync" | "dropped" | "left" | "unknown";
+export type Condition = "differs" | "isolated" | "unreachable" | "syncing" | "lagging" | "link_down" | "in_sync" | "dropped" | "left" | "unknown";
 
 export type CoverageView = [number, number, string, number | null, number | null, number];
 
@@ -74,7 +74,6 @@ export type GatewayView = {
   digest: string | null,
   vector: string | null,
   group: number | null,
-  clock: string | null,
   clock_ahead_ms: number | null,
   replica: ReplicaView | null,
   traffic: TrafficView | null,

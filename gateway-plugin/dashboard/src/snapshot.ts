@@ -82,7 +82,6 @@ const GATEWAY = fields({
   digest: nullable(text),
   vector: nullable(text),
   group: nullable(safeInteger),
-  clock: nullable(text),
   clock_ahead_ms: nullable(anyNumber),
   replica: nullable(
     fields({

@@ -61,12 +61,12 @@ describe('a gateway', () => {
     const store = new Store();
     store.push(snapshot(1, 1000));
     for (const t_ms of [2000, 3000, 30_000, 31_000])
-      store.push(snapshot(t_ms, t_ms, [inCondition('a', 'wrong_clock')]));
+      store.push(snapshot(t_ms, t_ms, [inCondition('a', 'lagging')]));
 
     expect(periods(store.entries, 'a').map(Object.values)).toEqual([
       ['in_sync', 1000, 2000],
-      ['wrong_clock', 2000, 3000],
-      ['wrong_clock', 30_000, 31_000],
+      ['lagging', 2000, 3000],
+      ['lagging', 30_000, 31_000],
     ]);
     expect(store.entries[2]?.derived.health.get('a')).toMatchObject({ for_ms: 1000, isLowerBound: false });
   });

@@ -26,7 +26,6 @@ export function gateway(name: string, overrides: Partial<GatewayView> = {}): Gat
     digest: null,
     vector: null,
     group: 0,
-    clock: null,
     clock_ahead_ms: null,
     replica: null,
     traffic: null,

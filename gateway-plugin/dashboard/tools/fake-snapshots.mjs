@@ -312,7 +312,6 @@ export class FakeMesh {
       digest: piece.phase === 'clean' ? `${lone ? 'b' : 'a'}${String(this.t).padStart(31, '0')}` : null,
       vector: (this.t + (lone ? 1e6 : 0)).toString(16).padStart(16, '0'),
       group: piece.phase === 'joining' || old ? null : lone || this.lagsMuch(at) ? 1 : 0,
-      clock: 'good',
       clock_ahead_ms: Math.round((at - this.n / 2) * 0.8),
       replica: {
         ops_applied: piece.known.reduce((a, b) => a + b, 0),

@@ -1,27 +1,27 @@
 //! [`Clock`] is the router's only source of time, so that the simulator can substitute virtual time.
 //!
 //! The two kinds of time have distinct types. An [`Instant`] is monotonic, and means nothing to another gateway. A
-//! [`WallMs`] is a Unix time, which gateways can exchange, but which may be skewed and may jump.
+//! [`MeshMs`] is mesh time, on which connected gateways agree. It steps only when a gateway adopts its peers' time.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 
 /// Shortest time between two calls of [`Router::tick`](crate::Router::tick).
 pub const TICK: Duration = Duration::from_millis(20);
 /// Longest time between two calls of [`Router::tick`](crate::Router::tick).
 pub const IDLE_TICK: Duration = Duration::from_millis(500);
 
-/// A monotonic clock and a wall clock.
+/// A monotonic clock, and mesh time. Clones share both.
 #[derive(Clone)]
 pub struct Clock {
     monotonic: Arc<dyn Fn() -> Instant + Send + Sync>,
-    /// Without a wall clock, the monotonic time doubles as Unix time.
-    wall: Option<Arc<dyn Fn() -> WallMs + Send + Sync>>,
+    /// Mesh time minus monotonic time. It is 0 until the mesh node has reported its time.
+    mesh_offset_us: Arc<AtomicI64>,
 }
 
 impl Clock {
@@ -29,16 +29,7 @@ impl Clock {
     pub fn new(monotonic: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
         Self {
             monotonic: Arc::new(monotonic),
-            wall: None,
-        }
-    }
-
-    /// Adds a wall clock.
-    #[must_use]
-    pub fn with_wall_clock(self, wall: impl Fn() -> WallMs + Send + Sync + 'static) -> Self {
-        Self {
-            wall: Some(Arc::new(wall)),
-            ..self
+            mesh_offset_us: Arc::default(),
         }
     }
 
@@ -48,13 +39,23 @@ impl Clock {
         (self.monotonic)()
     }
 
-    /// Returns the Unix time, for deadlines that gateways exchange.
+    /// Returns the mesh time, for the ages of placements and for deadlines that gateways exchange.
     #[must_use]
-    pub fn wall(&self) -> WallMs {
-        match &self.wall {
-            Some(wall) => wall(),
-            None => WallMs(self.now().as_micros() / 1_000),
-        }
+    pub fn mesh_time(&self) -> MeshMs {
+        self.mesh_time_at(self.now())
+    }
+
+    /// Returns the mesh time at `instant`.
+    pub(crate) fn mesh_time_at(&self, instant: Instant) -> MeshMs {
+        let offset_us = self.mesh_offset_us.load(Ordering::Relaxed);
+        MeshMs(instant.0.saturating_add_signed(offset_us) / 1_000)
+    }
+
+    /// Sets the mesh time to the mesh node's.
+    pub(crate) fn set_mesh_time(&self, time: MeshMs) {
+        let time_us = i64::try_from(time.0.saturating_mul(1_000)).unwrap_or(i64::MAX);
+        let offset_us = time_us.saturating_sub_unsigned(self.now().0);
+        self.mesh_offset_us.store(offset_us, Ordering::Relaxed);
     }
 
     /// Returns the time since `start`, or zero if `start` is in the future.
@@ -68,9 +69,7 @@ impl Default for Clock {
     /// Returns the system clock. Its monotonic time starts at zero.
     fn default() -> Self {
         let start = std::time::Instant::now();
-        Self::new(move || Instant::ZERO + start.elapsed()).with_wall_clock(|| {
-            WallMs(micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()) / 1_000)
-        })
+        Self::new(move || Instant::ZERO + start.elapsed())
     }
 }
 
@@ -171,18 +170,19 @@ impl AtomicInstant {
     }
 }
 
-/// One moment, as both monotonic time and Unix time.
+/// One moment, as both monotonic time and mesh time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Now {
     pub(crate) instant: Instant,
-    pub(crate) wall: WallMs,
+    pub(crate) mesh_time: MeshMs,
 }
 
 impl Now {
     pub(crate) fn from_clock(clock: &Clock) -> Self {
+        let instant = clock.now();
         Self {
-            instant: clock.now(),
-            wall: clock.wall(),
+            instant,
+            mesh_time: clock.mesh_time_at(instant),
         }
     }
 }

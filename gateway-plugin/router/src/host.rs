@@ -11,7 +11,6 @@ use std::time::Duration;
 use covey_crdt::change::{Change, FeedView, Touched, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
-use covey_crdt::timestamp::WallMs;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Load, PendingHashes, Register};
 use covey_mesh::mesh_event::MeshEvent;
@@ -118,10 +117,7 @@ impl MeshHost {
             return;
         }
 
-        if let Change::Ages { profile, .. } = &change {
-            self.view
-                .record_timestamp(WallMs(profile.newest_ms), self.clock.now());
-        } else if let Change::Feed { worker, feed } = &change {
+        if let Change::Feed { worker, feed } = &change {
             self.feed_changed(worker, feed.as_deref());
         } else if let Change::Worker(record) = &change {
             self.worker_changed(record);
@@ -333,9 +329,6 @@ impl MeshHost {
     pub(crate) fn record_event(&mut self, event: &MeshEvent) {
         self.events.count(event);
 
-        if let MeshEvent::Clock { state, .. } = event {
-            self.writer.if_current(|| self.view.set_clock(*state));
-        }
         // A partial copy may stay partial for as long as a partition lasts, and is better than no coverage.
         if matches!(
             event,
@@ -423,6 +416,7 @@ impl Host for MeshHost {
                 replica_id,
                 register,
             } => self.register(replica_id, register),
+            Output::Time(time) => _ = self.writer.if_current(|| self.clock.set_mesh_time(time)),
             Output::MeshEvent(event) => self.record_event(&event),
             Output::Feed(command) => self.command(command),
             Output::Send { .. } | Output::Close { .. } | Output::NewReplicaId { .. } => {}
@@ -433,7 +427,6 @@ impl Host for MeshHost {
     /// changes that empty the index follow.
     fn replica_id_changed(&mut self, replica_id: ReplicaId) {
         self.writer.set_replica_id(replica_id);
-        self.view.forget_timestamps();
         if let Some(subscriptions) = &self.subscriptions {
             subscriptions.replica_id_changed(replica_id);
         }

@@ -12,7 +12,7 @@ use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Load, Local, MonoTime};
-use covey_mesh::mesh_event::{ClockState, MeshEvent};
+use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 use covey_prompt::{Api, Request, RequestKey, Tenant};
@@ -116,6 +116,14 @@ fn on_a_clock(config: Config) -> (Arc<Router>, Arc<AtomicU64>) {
         Router::new(config, 3, clock).expect("valid settings"),
         now_us,
     )
+}
+
+/// Gives a router an empty replica that is in sync, so that it routes by load and not by the fallback worker.
+fn synced_host(router: &Router) -> MeshHost {
+    let mut host = router.mesh_host(ReplicaId(1), None);
+    host.record_event(&MeshEvent::Clean);
+    host.publish();
+    host
 }
 
 fn key(text: &[u8]) -> RequestKey {
@@ -388,30 +396,23 @@ fn a_full_queue_does_not_fail_requests() {
 }
 
 #[test]
-fn a_new_replica_id_keeps_the_index_and_a_clock_step_empties_it() {
+fn a_new_replica_id_keeps_the_index() {
     let mut rig = Rig::with_workers(Policy::CacheAware, &["a", "b"]);
     rig.serve(&prompt(1));
-    let wall = WallMs(1_000_000 + rig.now.us / 1_000);
-    let steps = [
-        (Input::ReplicaIdTaken, wall, Outcome::Hit),
-        (Input::Elapsed, WallMs(1_000), Outcome::None),
-    ];
-    for (nth, (input, wall, outcome)) in (1..).zip(steps) {
-        rig.node.handle(rig.now, wall, input);
-        let outputs: Vec<_> = std::iter::from_fn(|| rig.node.poll_output()).collect();
-        assert!(
-            matches!(outputs.last(), Some(Output::NewReplicaId { .. })),
-            "{outputs:?}"
-        );
-        let replica_id = ReplicaId::new(nth, 7);
-        rig.node.adopt_replica_id(replica_id, rig.now, wall);
-        rig.host.replica_id_changed(replica_id);
-        rig.pump();
-        assert_eq!(
-            (rig.outcome(&prompt(1)), rig.router.link().is_stale()),
-            (outcome, false)
-        );
-    }
+
+    let wall = WallMs(1_000);
+    rig.node.handle(rig.now, wall, Input::ReplicaIdTaken);
+    let outputs: Vec<_> = std::iter::from_fn(|| rig.node.poll_output()).collect();
+    assert!(
+        matches!(outputs.last(), Some(Output::NewReplicaId { .. })),
+        "{outputs:?}"
+    );
+
+    let replica_id = ReplicaId::new(1, 7);
+    rig.node.adopt_replica_id(replica_id, rig.now, wall);
+    rig.host.replica_id_changed(replica_id);
+    rig.pump();
+    assert_eq!(rig.outcome(&prompt(1)), Outcome::Hit);
 }
 
 #[test]

@@ -56,8 +56,6 @@ pub struct Viewer<'a> {
 pub(super) struct Evidence<'a> {
     pub(super) viewer: Option<Viewer<'a>>,
     pub(super) gateways: &'a [GatewayView],
-    /// For each of `gateways`, whether its report is fresh.
-    pub(super) has_fresh_report: &'a [bool],
     pub(super) links: &'a Links<'a>,
     pub(super) reporters: &'a [Reporter<'a>],
     /// The indices of two gateways whose replicas differ although they applied the same updates.
@@ -423,7 +421,7 @@ impl Assessor {
     }
 }
 
-/// Returns the problems with the mesh itself: its replicas, links, clocks, settings and KV event subscriptions.
+/// Returns the problems with the mesh itself: its replicas, links, settings and KV event subscriptions.
 fn mesh_findings(evidence: &Evidence<'_>, out_of_sync: Option<&str>) -> Vec<Finding> {
     // All data about the mesh comes from the mesh thread. If that thread is stalled, nothing else can be trusted.
     if let Some(viewer) = evidence.viewer
@@ -444,7 +442,6 @@ fn mesh_findings(evidence: &Evidence<'_>, out_of_sync: Option<&str>) -> Vec<Find
         ));
     }
     findings.extend(evidence.links.findings());
-    findings.extend(replicas::wrong_clocks(gateways, evidence.has_fresh_report));
     findings.extend(settings::findings(evidence.reporters));
     findings.extend(Finding::unread_events(evidence.unread));
     findings.extend(out_of_sync.map(replicas::lagging));

@@ -127,7 +127,6 @@ impl SnapshotBuilder {
         self.assessor.update(&Evidence {
             viewer: input.viewer,
             gateways: &gateways,
-            has_fresh_report: &has_fresh_report,
             links: &links,
             reporters: &reporters,
             diverged,

@@ -151,7 +151,7 @@ impl<'a> Diff<'a> {
         }
     }
 
-    /// Adds events for changes in a gateway's membership, sync state, clock and repair counters.
+    /// Adds events for changes in a gateway's membership, sync state and repair counters.
     fn compare_gateway(&mut self, new: &GatewayView) {
         let name = new.name.as_str();
         let Some(old) = self.old.gateways.iter().find(|old| old.name == name) else {
@@ -189,19 +189,6 @@ impl<'a> Diff<'a> {
         {
             let text = format!("{name} is {}", sync_state(phase));
             self.add(Some(name), "phase", Info, text);
-        }
-
-        if let (Some(old_clock), Some(clock)) = (&old.clock, &new.clock)
-            && old_clock != clock
-            && !old_clock.is_empty()
-        {
-            let offset = new.clock_ahead_ms.map(|ms| format!(" ({ms:+} ms)"));
-            let text = format!(
-                "the clock on {name} is {clock}{}",
-                offset.unwrap_or_default()
-            );
-            let level = if clock == "good" { Info } else { Bad };
-            self.add(Some(name), "clock", level, text);
         }
 
         if let (Some(old), Some(new)) = (&old.repair, &new.repair) {

@@ -1,4 +1,4 @@
-//! Reduces each gateway's links, lag and clock to one [`Condition`], for the dashboard's gateway table.
+//! Reduces each gateway's links and lag to one [`Condition`], for the dashboard's gateway table.
 //!
 //! Conditions rest on the same link graph and thresholds as the incidents, but are not debounced.
 
@@ -19,8 +19,6 @@ pub enum Condition {
     Isolated,
     /// No reachable gateway hears from this one.
     Unreachable,
-    /// The gateway's clock is ahead or behind.
-    WrongClock,
     /// The gateway is copying a peer's replica.
     Syncing,
     /// The gateway is connected, but has been missing updates for at least [`LAG_MS_MAX`](crate::LAG_MS_MAX), or
@@ -109,7 +107,7 @@ impl HealthView {
         }
     }
 
-    /// Selects the condition. A cause, such as a wrong clock, outranks the resulting lag.
+    /// Selects the condition. A cause, such as isolation, outranks the resulting lag.
     fn condition_if_reachable(
         &self,
         row: &GatewayView,
@@ -124,8 +122,6 @@ impl HealthView {
 
         if verdict == Verdict::Diverged && row.group > Some(0) {
             Condition::Differs
-        } else if matches!(row.clock.as_deref(), Some("ahead" | "behind")) {
-            Condition::WrongClock
         } else if peers == 0 && links.unreachable().next().is_some() {
             Condition::Isolated
         } else if matches!(row.phase, Some(Phase::Joining | Phase::Dirty)) {

@@ -105,7 +105,6 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
     row.phase = Some(summary.phase);
     row.digest.clone_from(&summary.digest);
     row.vector = Some(format!("{:016x}", summary.vector));
-    row.clock = Some(summary.clock.name().to_owned());
     row.clock_ahead_ms = summary.clock_ahead_ms;
     row.replica = Some(summary.replica);
 
@@ -159,7 +158,6 @@ fn apply_viewer_status(row: &mut GatewayView, status: &Status) {
     row.phase = Some(status.phase);
     row.digest.clone_from(&status.digest);
     row.vector = Some(status.vector.clone());
-    row.clock = Some(status.clock.clone());
     row.clock_ahead_ms = status.clock_ahead_ms;
     row.replica = Some(ReplicaView {
         ops_applied: status.ops_applied,

@@ -117,7 +117,7 @@ incident_kinds! {
     /// Two running gateways cannot reach each other.
     PairCut = warning(TRANSIENT_MS).verdict(Verdict::Partitioned);
 
-    /// Gateways refuse each other. Subject: `secret`, `cluster`, `clock`, `hash_key` or `version`. Names and count: the
+    /// Gateways refuse each other. Subject: `secret`, `cluster`, `hash_key` or `version`. Names and count: the
     /// other side.
     Refused = warning(REPORTED_MS).verdict(Verdict::Degraded).reported(refused);
 
@@ -146,9 +146,6 @@ incident_kinds! {
     /// Service discovery is failing. Subject: the service. Detail: the error. If the service leads outside the allowed
     /// networks, names and count are the refused addresses instead.
     DiscoveryFailed = warning(TRANSIENT_MS).reported(discovery_failed);
-
-    /// A gateway's clock is ahead of or behind those of its peers.
-    WrongClock = warning(REPORTED_MS).verdict(Verdict::Degraded);
 
     /// Gateways disagree on a setting.
     SettingsDiffer = warning(TRANSIENT_MS).verdict(Verdict::Degraded);
@@ -485,10 +482,6 @@ fn refused(reports: &Reports<'_>) -> Text {
         "cluster" => (
             "their cluster names differ",
             "Set the same `mesh.cluster` on all gateways, and restart the one that differs.",
-        ),
-        "clock" => (
-            "one machine's date is wrong",
-            "Fix the machines' date and time synchronization (NTP).",
         ),
         "hash_key" => (
             "their hash keys differ",

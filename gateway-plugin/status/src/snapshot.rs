@@ -167,9 +167,7 @@ pub struct GatewayView {
     pub vector: Option<String>,
     /// The state group, if known. Replicas in one group are equal apart from ops in flight. Group 0 is the largest.
     pub group: Option<u32>,
-    /// The clock's state: `good`, `ahead` or `behind`.
-    pub clock: Option<String>,
-    /// The clock's offset from the median of all gateways.
+    /// The wall clock's offset from the median of all gateways.
     pub clock_ahead_ms: Option<i64>,
     /// The replica's size.
     #[cfg_attr(test, ts(type = "ReplicaView | null"))]
@@ -207,7 +205,7 @@ pub struct LinkView {
     pub lag_ms: Option<u64>,
     /// The smoothed round-trip time.
     pub rtt_us: Option<u64>,
-    /// The peer's clock offset, accurate to half a round trip.
+    /// The peer's wall clock offset, as far as the round trip cannot explain it.
     pub offset_ms: Option<i64>,
     /// How many of 1,000 packets recently sent to the peer were lost.
     pub loss_permille: Option<u16>,
@@ -472,7 +470,7 @@ pub struct EventView {
     pub t_ms: u64,
     /// The gateway concerned, or `None` for the whole mesh.
     pub gateway: Option<String>,
-    /// `verdict`, `incident`, `link`, `phase`, `repair`, `clock`, `replica_id`, `mismatch`, `worker`, `feed` or
+    /// `verdict`, `incident`, `link`, `phase`, `repair`, `replica_id`, `mismatch`, `worker`, `feed` or
     /// `fault`.
     pub kind: String,
     /// `info`, `warn` or `bad`.

@@ -28,7 +28,7 @@ pub enum Verdict {
     Converged,
     /// All gateways are connected, but one is joining, being repaired, or missing updates.
     Converging,
-    /// The mesh works, but a gateway is missing or refused, a clock is wrong, or settings differ.
+    /// The mesh works, but a gateway is missing or refused, or settings differ.
     Degraded,
     /// Gateways cannot reach each other.
     Partitioned,

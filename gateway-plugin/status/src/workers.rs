@@ -107,7 +107,7 @@ impl WorkerIndex {
         FoundWorkers {
             gateways: gateways.iter().map(|row| row.name.clone()).collect(),
             matches: candidates.len() as u64,
-            workers: top_rows(candidates, text, &self.results, order),
+            workers: top_rows(&self.view, candidates, text, &self.results, order),
         }
     }
 }
@@ -119,7 +119,7 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    fn into_full_row(mut self, results: &WorkerResults) -> ListedWorker {
+    fn into_full_row(mut self, view: &MeshView, results: &WorkerResults) -> ListedWorker {
         let stats = results.0.get(&self.row.view.id);
 
         // A worker that the viewer does not list has the zone that other gateways give it.
@@ -129,7 +129,9 @@ impl Candidate<'_> {
 
         let coverage = self.reports.coverage.iter();
         ListedWorker {
-            coverage: coverage.map(|report| report.map(coverage_view)).collect(),
+            coverage: coverage
+                .map(|report| Some(coverage_view(view, (*report)?)))
+                .collect(),
             results: stats.and_then(|stats| stats.results.clone()),
             uptime_ms: stats.and_then(|stats| stats.uptime_ms),
             restarts: stats.map_or(0, |stats| stats.restarts),
@@ -165,7 +167,7 @@ pub(super) fn rows(
     Rows {
         unread,
         hidden: candidates.len().saturating_sub(WORKERS_MAX) as u64,
-        shown: top_rows(candidates, "", results, None),
+        shown: top_rows(view, candidates, "", results, None),
         feeds,
     }
 }
@@ -229,6 +231,7 @@ fn merged_view(id: &WorkerId, local: Option<&WorkerView>, mesh: &MeshView) -> Wo
 /// Returns full rows for the first [`WORKERS_MAX`] candidates, sorted by `order` if given, then by relevance, and then
 /// by ID.
 fn top_rows(
+    view: &MeshView,
     mut candidates: Vec<Candidate<'_>>,
     search_text: &str,
     results: &WorkerResults,
@@ -260,17 +263,17 @@ fn top_rows(
     candidates
         .into_iter()
         .take(WORKERS_MAX)
-        .map(|candidate| candidate.into_full_row(results))
+        .map(|candidate| candidate.into_full_row(view, results))
         .collect()
 }
 
-fn coverage_view(report: Aged<&WorkerSummary>) -> CoverageView {
+fn coverage_view(view: &MeshView, report: Aged<&WorkerSummary>) -> CoverageView {
     CoverageView {
         incarnation: report.value.incarnation,
         blocks: report.value.blocks,
         digest: format!("{:016x}", report.value.digest),
-        watermark_ms: report.value.watermark_ms,
-        newest_ms: report.value.newest_ms,
+        watermark_ms: report.value.watermark_ms.map(|ms| view.unix_ms(ms)),
+        newest_ms: report.value.newest_ms.map(|ms| view.unix_ms(ms)),
         age_ms: report.age_ms,
     }
 }

@@ -272,11 +272,6 @@ fn log_failure(context: &NetContext, address: SocketAddr, reason: LinkFailure, s
             %address, dialled,
             "the peer at {address} has a different mesh secret; use the same secret file on every gateway, or add its secret to the accepted secrets during a rotation"
         ),
-        LinkFailure::Clock => warn!(
-            %address, dialled,
-            "a certificate is expired or not valid yet: the clock of {address} or of this host is wrong; \
-             check NTP on both (certificates tolerate one hour behind and one day ahead)"
-        ),
         LinkFailure::Protocol => {
             warn!(%address, dialled, "{address} is not a covey gateway, or runs an incompatible version");
         }

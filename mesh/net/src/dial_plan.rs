@@ -487,10 +487,7 @@ impl DialPlan {
         };
 
         target.refused_incoming_at = Some(now);
-        if !matches!(
-            target.failure,
-            Some(LinkFailure::Secret | LinkFailure::Clock)
-        ) {
+        if target.failure != Some(LinkFailure::Secret) {
             target.next_at = target.next_at.min(now.plus_ms(FIRST_REDIAL_MS));
         }
     }

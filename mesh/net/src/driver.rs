@@ -532,6 +532,7 @@ impl<'a> Driver<'a> {
             Output::Load { .. }
             | Output::Pending { .. }
             | Output::Register { .. }
+            | Output::Time(_)
             | Output::Feed(_) => self.host.on(output),
             Output::NewReplicaId { reason, after_ms } => {
                 self.setup.shared.counters.new_replica_ids.add(1);
@@ -571,7 +572,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Handles link timeouts, and runs periodic link and certificate maintenance when it is due.
+    /// Handles link timeouts, and runs periodic link maintenance when it is due.
     fn tick(&mut self) {
         let now = self.now();
         self.update_links(|links| links.handle_timeouts(now));
@@ -611,7 +612,7 @@ impl<'a> Driver<'a> {
             self.node.set_seeds(seeds);
         }
 
-        if let Err(error) = network.tick(now, self.setup.shared.platform.wall()) {
+        if let Err(error) = network.tick() {
             self.setup.shared.counters.restarts_failed.add(1);
             error!(
                 error,
@@ -667,7 +668,6 @@ impl<'a> Driver<'a> {
         let basic_status = BasicStatus {
             replica_id: self.node.replica_id(),
             phase: self.node.phase(),
-            clock: self.node.clock(),
         };
         let published = &self.setup.state.basic_status;
         if **published.load() != basic_status {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_mesh::input::MonoTime;
-use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent, RepairCost, RepairReason};
+use covey_mesh::mesh_event::{DropReason, MeshEvent, RepairCost, RepairReason};
 use tracing::{debug, error, info, warn};
 
 use crate::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
@@ -115,7 +115,10 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         MeshEvent::Joined { is_partial: false } => Info.line("joined the mesh, or found no peers to sync with"),
         MeshEvent::Clean => Info.line("the replica is in sync"),
         MeshEvent::Dirty => Debug.line("the replica is catching up with the state that it merged"),
-        MeshEvent::Clock { state, .. } => clock(*state),
+        MeshEvent::TimeAdopted { step_ms } => Info.line(format!(
+                "adopted the other gateways' mesh time, a step of {:+.1} s",
+                *step_ms as f64 / 1e3
+            )),
 
         MeshEvent::BootIdFlaps { worker } => Warn.line(format!(
                 "worker {worker} appears to restart constantly, so its restarts are ignored: do two engines share its URL?"
@@ -133,9 +136,6 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
 fn dropped(reason: DropReason) -> Option<(Level, String)> {
     match reason {
         DropReason::UnknownWorker | DropReason::Incarnation => None,
-        DropReason::Clock => {
-            Some(Level::Warn.line("not publishing updates, because the local clock is ahead"))
-        }
         DropReason::Limit => {
             Some(Level::Warn.line("an op was not published, because a replica limit was reached"))
         }
@@ -179,18 +179,6 @@ fn repair_done(donor: ReplicaId, cost: &RepairCost) -> (Level, String) {
             "repair from replica {donor} is complete: {new_segments} of {total_segments} segments new, {bytes} bytes, {replies} replies"
         ),
     )
-}
-
-fn clock(state: ClockState) -> (Level, String) {
-    match state {
-        ClockState::Good => (Level::Info, "the clock agrees with the mesh".to_owned()),
-        ClockState::Ahead => (
-            Level::Warn,
-            "the clock is ahead of the mesh: this gateway has stopped publishing updates"
-                .to_owned(),
-        ),
-        ClockState::Behind => (Level::Warn, "the clock is behind the mesh".to_owned()),
-    }
 }
 
 #[cfg(test)]

@@ -7,11 +7,9 @@
 //! Anyone who knows the secret can claim any identity, so certificates do not protect against malicious members.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::keyspace::HashKeyId;
-use covey_crdt::timestamp::WallMs;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
@@ -26,12 +24,9 @@ use crate::wire_versions::WireVersions;
 
 /// DNS name in all certificates. The URI identifies the gateway.
 pub(crate) const SERVER_NAME: &str = "covey.mesh";
-/// The certificate lifetime.
-const VALID_FOR: Duration = Duration::from_secs(24 * 3_600);
-/// Certificates are backdated by this much, so that peers with a slow clock accept them.
-const BACKDATE_BY: Duration = Duration::from_secs(3_600);
-/// Age at which a certificate is replaced.
-pub(crate) const REISSUE_AFTER: Duration = Duration::from_secs(8 * 3_600);
+/// The years in which all certificates become valid and expire. X.509 requires dates, but no clock is compared with them.
+const FIRST_YEAR: i32 = 2020;
+const LAST_YEAR: i32 = 2120;
 
 const URI_PREFIX: &str = "spiffe://covey/gateway/";
 /// The PKCS#8 v1 header that precedes a 32-byte Ed25519 seed.
@@ -160,8 +155,8 @@ impl MeshCa {
             .distinguished_name
             .push(DnType::CommonName, "covey mesh");
         params.serial_number = Some(SerialNumber::from_slice(&[1]));
-        params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(2120, 1, 1);
+        params.not_before = date_time_ymd(FIRST_YEAR, 1, 1);
+        params.not_after = date_time_ymd(LAST_YEAR, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
 
@@ -176,7 +171,7 @@ impl MeshCa {
         self.certificate.clone()
     }
 
-    /// Returns whether this CA signed `leaf`. Expiry is ignored, because a connection can outlive its certificate.
+    /// Returns whether this CA signed `leaf`.
     pub(crate) fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, self.issuer.key().public_key_raw());
         X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| {
@@ -185,11 +180,10 @@ impl MeshCa {
         })
     }
 
-    /// Issues a certificate for `identity`, valid from one hour before `now` until one day after.
+    /// Issues a certificate for `identity`. It has the same dates as the CA's, so it lasts as long as the secret.
     pub(crate) fn issue(
         &self,
         identity: &Identity,
-        now: WallMs,
         key_seed: [u8; 32],
     ) -> Result<Leaf, rcgen::Error> {
         let key = key_pair(&key_seed)?;
@@ -204,9 +198,8 @@ impl MeshCa {
             .distinguished_name
             .push(DnType::CommonName, "covey gateway");
 
-        let now = date_time_ymd(1970, 1, 1) + Duration::from_millis(now.0.min(FAR_FUTURE_MS));
-        params.not_before = now - BACKDATE_BY;
-        params.not_after = now + VALID_FOR;
+        params.not_before = date_time_ymd(FIRST_YEAR, 1, 1);
+        params.not_after = date_time_ymd(LAST_YEAR, 1, 1);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
@@ -222,9 +215,6 @@ impl MeshCa {
         })
     }
 }
-
-/// The start of the year 2100. Later times are clamped to this value, so that date arithmetic cannot overflow.
-const FAR_FUTURE_MS: u64 = 4_102_444_800_000;
 
 fn key_pair(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {
     let pkcs8 = [&PKCS8_ED25519[..], seed].concat();
@@ -254,21 +244,11 @@ mod tests {
     fn a_certificate_identifies_a_peer_by_name_and_replica_id() {
         let ca = MeshCa::derive(&[1; 32]).expect("derives");
         for name in ["g1", "eu-west/gw_1", "Zürich%20", "a.b~c"] {
-            let leaf = ca
-                .issue(&identity(name), WallMs(1_700_000_000_000), [9; 32])
-                .expect("issues");
+            let leaf = ca.issue(&identity(name), [9; 32]).expect("issues");
             assert_eq!(
                 Identity::from_certificate(&leaf.chain[0]),
                 Some(identity(name))
             );
-        }
-    }
-
-    #[test]
-    fn a_wrong_clock_does_not_prevent_issuing() {
-        let ca = MeshCa::derive(&[1; 32]).expect("derives");
-        for now in [WallMs(0), WallMs(u64::MAX)] {
-            assert!(ca.issue(&identity("g"), now, [9; 32]).is_ok());
         }
     }
 

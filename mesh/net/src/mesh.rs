@@ -79,7 +79,7 @@ impl Mesh {
         self.shared().commands.len()
     }
 
-    /// Returns the node's replica ID, phase and clock state, as of the mesh thread's last loop iteration.
+    /// Returns the node's replica ID and phase, as of the mesh thread's last loop iteration.
     #[must_use]
     pub fn basic_status(&self) -> BasicStatus {
         **self.shared().current.load().basic_status.load()

@@ -36,8 +36,6 @@ pub enum LinkFailure {
     TimedOut,
     /// The peer has a different mesh secret.
     Secret,
-    /// A certificate is expired or not valid yet: one of the clocks is wrong.
-    Clock,
     /// The peer has a different hash key or an incompatible wire version.
     Mismatch,
     /// The address is this gateway's own.
@@ -58,12 +56,11 @@ pub enum LinkFailure {
 
 impl LinkFailure {
     /// All reasons.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 12] = [
         Self::Resolve,
         Self::Unreachable,
         Self::TimedOut,
         Self::Secret,
-        Self::Clock,
         Self::Mismatch,
         Self::OwnAddress,
         Self::Duplicate,
@@ -82,7 +79,6 @@ impl LinkFailure {
             Self::Unreachable => "unreachable",
             Self::TimedOut => "timed_out",
             Self::Secret => "secret",
-            Self::Clock => "clock",
             Self::Mismatch => "mismatch",
             Self::OwnAddress => "own_address",
             Self::Duplicate => "duplicate",

@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
-use covey_crdt::timestamp::WallMs;
-use covey_mesh::input::MonoTime;
 use covey_mesh::node::NodeConfig;
 use quinn::Endpoint;
 use tokio::sync::{mpsc, watch};
@@ -20,7 +18,7 @@ use crate::config::NetConfig;
 use crate::context::{EVENTS_MAX, Event, NetContext};
 use crate::dial;
 use crate::dial_plan::DialPlan;
-use crate::identity::{Identity, LocalPeer, REISSUE_AFTER};
+use crate::identity::{Identity, LocalPeer};
 use crate::membership::{CHANGES_MAX, MakeMembership, MemberChange, MembershipConfig};
 use crate::own_address::OwnAddress;
 use crate::platform::{Platform, random_seed};
@@ -30,9 +28,6 @@ use crate::tls::Tls;
 use crate::transport::{CloseCode, client_config, endpoint, server_config};
 use crate::udp_port::Port;
 use crate::wire_versions::WireVersions;
-
-/// A wall-clock jump larger than this triggers a new certificate, since the old one's dates may be wrong.
-const CLOCK_STEP_MS: u64 = 600_000;
 
 /// The port and settings, which outlive any single [`Network`].
 pub(crate) struct NetResources {
@@ -53,8 +48,6 @@ pub(crate) struct Network {
     endpoint: Endpoint,
     /// Tasks that should run forever. If one returns, its result is its name for the error message.
     tasks: JoinSet<&'static str>,
-    /// When the current certificate was issued, on both clocks.
-    issued_at: (MonoTime, WallMs),
     secrets: watch::Receiver<Option<Secrets>>,
 }
 
@@ -80,15 +73,8 @@ impl Network {
             key_id: node.key_id,
         });
 
-        let issued_at = (platform.mono(), platform.wall());
         let mut secrets = shared.secrets.subscribe();
-        let tls = issue_tls(
-            resources,
-            &shared.platform,
-            &mut secrets,
-            &local,
-            issued_at.1,
-        )?;
+        let tls = issue_tls(resources, &shared.platform, &mut secrets, &local)?;
         let socket = resources.port.open().map_err(|error| error.to_string())?;
         let endpoint = endpoint(
             socket,
@@ -130,7 +116,6 @@ impl Network {
             resources: Arc::clone(resources),
             endpoint,
             tasks,
-            issued_at,
             secrets,
         })
     }
@@ -139,10 +124,10 @@ impl Network {
         self.secrets.has_changed().unwrap_or(false)
     }
 
-    /// Renews the certificate if it is old, the wall clock has jumped, or the secrets have changed.
+    /// Renews the certificate if the secrets have changed.
     ///
     /// Returns an error if a background task has exited, in which case the network must be restarted.
-    pub(crate) fn tick(&mut self, now: MonoTime, wall: WallMs) -> Result<(), String> {
+    pub(crate) fn tick(&mut self) -> Result<(), String> {
         if let Some(ended) = self.tasks.try_join_next() {
             return Err(match ended {
                 Ok(task) => format!("the {task} task exited unexpectedly"),
@@ -150,26 +135,19 @@ impl Network {
             });
         }
 
-        let (issued_mono, issued_wall) = self.issued_at;
-        let elapsed_ms = now.since_ms(issued_mono);
-        let stepped_ms = wall.0.abs_diff(issued_wall.0.saturating_add(elapsed_ms));
-        let is_stale =
-            Duration::from_millis(elapsed_ms) >= REISSUE_AFTER || stepped_ms > CLOCK_STEP_MS;
-        if is_stale || self.has_new_secrets() {
-            self.renew_certificate(now, wall);
+        if self.has_new_secrets() {
+            self.renew_certificate();
         }
         Ok(())
     }
 
     /// Issues a certificate for future connections. Existing connections are unaffected.
-    fn renew_certificate(&mut self, now: MonoTime, wall: WallMs) {
-        self.issued_at = (now, wall);
+    fn renew_certificate(&mut self) {
         let issued = issue_tls(
             &self.resources,
             &self.context.shared.platform,
             &mut self.secrets,
             &self.context.local,
-            wall,
         );
 
         match issued {
@@ -222,9 +200,8 @@ fn issue_tls(
     platform: &Arc<dyn Platform>,
     secrets: &mut watch::Receiver<Option<Secrets>>,
     local: &LocalPeer,
-    wall: WallMs,
 ) -> Result<Tls, String> {
     let replaced = secrets.borrow_and_update().clone();
     let secrets = replaced.as_ref().unwrap_or(&resources.secrets);
-    Tls::new(secrets, &local.identity, local.key_id, wall, platform)
+    Tls::new(secrets, &local.identity, local.key_id, platform)
 }

@@ -24,8 +24,6 @@ const REFUSALS_MAX: usize = 128;
 pub enum RefusalCause {
     /// Their mesh secrets differ.
     Secret,
-    /// A certificate has expired or is not valid yet, so one of their clocks is wrong.
-    Clock,
     /// Their hash keys differ.
     HashKey,
     /// The peer only supports these wire versions, none of which this gateway supports.
@@ -39,7 +37,6 @@ impl RefusalCause {
     pub(crate) const fn from_failure(failure: LinkFailure) -> Option<Self> {
         match failure {
             LinkFailure::Secret => Some(Self::Secret),
-            LinkFailure::Clock => Some(Self::Clock),
             // A port scanner also causes a mismatch. Real mismatches are recorded once the peer is authenticated.
             LinkFailure::Mismatch
             | LinkFailure::Resolve

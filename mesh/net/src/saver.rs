@@ -15,7 +15,7 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::MonoTime;
-use covey_mesh::node::{Node, Restore, RestoreError, Save};
+use covey_mesh::node::{Node, Restore, Save};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tracing::{debug, info, warn};
 
@@ -354,12 +354,7 @@ fn merge(
             Ok(ReaderMessage::Section(bytes)) => {
                 let merged =
                     node.restore_section(platform.mono(), platform.wall(), &mut restore, &bytes);
-                merged.map_err(|error| match error {
-                    RestoreError::Malformed => damaged(),
-                    RestoreError::FutureTimestamp => {
-                        io::Error::other("the file's timestamps are ahead of this machine's clock")
-                    }
-                })?;
+                merged.map_err(|_| damaged())?;
             }
             Ok(ReaderMessage::End(result)) => return result,
             Err(RecvTimeoutError::Timeout) if now.since_ms(progress_at) < READ_MS_MAX => continue,

@@ -11,7 +11,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Local, MonoTime};
-use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::Directory;
 use covey_mesh::status::{Phase, Status};
 use covey_mesh::summary::MeshView;
@@ -41,8 +40,6 @@ pub struct BasicStatus {
     pub replica_id: ReplicaId,
     /// Whether the replica is joining, in sync or catching up.
     pub phase: Phase,
-    /// Whether the local clock agrees with the rest of the mesh.
-    pub clock: ClockState,
 }
 
 impl BasicStatus {
@@ -51,7 +48,6 @@ impl BasicStatus {
         Self {
             replica_id,
             phase: Phase::Joining,
-            clock: ClockState::Good,
         }
     }
 }

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// The file name within the state directory.
 pub(crate) const NAME: &str = "replica";
 /// The first bytes of the file. The number is the format version, which also covers the section encoding.
-const MAGIC: &[u8] = b"covey replica 1\n";
+const MAGIC: &[u8] = b"covey replica 2\n";
 /// Older files are ignored. The mesh may have lost its state in the meantime and restarted its worker incarnation
 /// counters, in which case the file's higher counters would override newer data.
 const AGE_MS_MAX: u64 = 24 * 3_600_000;

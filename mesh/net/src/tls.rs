@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::keyspace::HashKeyId;
-use covey_crdt::timestamp::WallMs;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -29,15 +28,15 @@ fn protocol(version: u16, key_id: HashKeyId) -> Vec<u8> {
     format!("covey/{version}/{:016x}", key_id.0).into_bytes()
 }
 
-/// Makes rustls check certificate dates against the driver's clock, which tests can simulate.
+/// Makes rustls check certificate dates against a fixed time, so that a wrong clock cannot keep a gateway out. Dates
+/// would protect nothing, because whoever has the secret can issue a new certificate.
 #[derive(Debug)]
-struct PlatformClock(Arc<dyn Platform>);
+struct FixedTime;
 
-impl TimeProvider for PlatformClock {
+impl TimeProvider for FixedTime {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(Duration::from_millis(
-            self.0.wall().0,
-        )))
+        const YEAR_2026: Duration = Duration::from_secs(1_767_225_600);
+        Some(UnixTime::since_unix_epoch(YEAR_2026))
     }
 }
 
@@ -55,13 +54,11 @@ impl Tls {
         secrets: &Secrets,
         identity: &Identity,
         key_id: HashKeyId,
-        now: WallMs,
         platform: &Arc<dyn Platform>,
     ) -> Result<Self, String> {
         let leaf = (secrets.presented().ca)
-            .issue(identity, now, random(&**platform))
+            .issue(identity, random(&**platform))
             .map_err(|error| error.to_string())?;
-        let wall = Arc::new(PlatformClock(Arc::clone(platform)));
         // Choose the provider explicitly, so that the process-wide default does not matter.
         let provider = Arc::new(rustls::crypto::ring::default_provider());
 
@@ -77,16 +74,14 @@ impl Tls {
                 .map_err(|error| error.to_string())?;
 
         let versions = &[&rustls::version::TLS13];
-        let mut server = ServerConfig::builder_with_details(
-            Arc::clone(&provider),
-            Arc::clone(&wall) as Arc<dyn TimeProvider>,
-        )
-        .with_protocol_versions(versions)
-        .map_err(|error| error.to_string())?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(leaf.chain.clone(), leaf.key.clone_key())
-        .map_err(|error| error.to_string())?;
-        let mut client = ClientConfig::builder_with_details(provider, wall)
+        let mut server =
+            ServerConfig::builder_with_details(Arc::clone(&provider), Arc::new(FixedTime))
+                .with_protocol_versions(versions)
+                .map_err(|error| error.to_string())?
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(leaf.chain.clone(), leaf.key.clone_key())
+                .map_err(|error| error.to_string())?;
+        let mut client = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots)

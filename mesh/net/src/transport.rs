@@ -214,8 +214,6 @@ fn tls_failure(code: u64) -> LinkFailure {
     match code {
         // Bad, unsupported, revoked, unknown or missing certificate; unknown authority; bad signature.
         0x12a | 0x12b | 0x12c | 0x12e | 0x130 | 0x133 | 0x174 => LinkFailure::Secret,
-        // Expired or not valid yet.
-        0x12d => LinkFailure::Clock,
         // No common application protocol: not a covey gateway.
         0x178 => LinkFailure::Mismatch,
         // NO_ERROR, INTERNAL_ERROR or CONNECTION_REFUSED.
@@ -249,7 +247,6 @@ mod tests {
     fn tls_alerts_map_to_distinct_reasons() {
         assert_eq!(tls_failure(0x133), LinkFailure::Secret);
         assert_eq!(tls_failure(0x130), LinkFailure::Secret);
-        assert_eq!(tls_failure(0x12d), LinkFailure::Clock);
         assert_eq!(tls_failure(0x178), LinkFailure::Mismatch);
         assert_eq!(tls_failure(0x0a), LinkFailure::Protocol);
     }

@@ -476,10 +476,10 @@ impl Events {
             let cutoff = if age_ms == 0 {
                 logs.next_timestamp(ctx)
             } else {
-                // Keep the placements made since the clear. The wall clock may have been wrong back then, so count back
+                // Keep the placements made since the clear. Mesh time may have stepped since then, so count back
                 // from the current time to the millisecond after the clear.
                 Timestamp {
-                    hlc: Hlc::new(ctx.wall.0.saturating_sub(age_ms - 1), 0),
+                    hlc: Hlc::new(ctx.time.0.saturating_sub(age_ms - 1), 0),
                     replica_id: ReplicaId(0),
                 }
             };

@@ -4,8 +4,8 @@
 //! numbers them from 1. A *feed* holds the ops derived from a worker's KV events, and its positions are called *keys*.
 //! A log's *head* is the position of the last applied op.
 //!
-//! Ops are applied strictly in log order. An op is *held* while it follows a gap, has a timestamp in the future (clock
-//! rule b), or lacks chain content. The version vector counts only applied ops, so equal vectors imply equal state
+//! Ops are applied strictly in log order. An op is *held* while it follows a gap, has a timestamp in the future
+//! (P18), or lacks chain content. The version vector counts only applied ops, so equal vectors imply equal state
 //! (I1), and it never moves backwards (I4). Applied ops are *retained* for a while. A peer's report that it is further
 //! along is a *claim*, and the missing ops are *pulled* from such a peer. All these buffers are bounded (I9), as is the
 //! vector, which drops replica IDs at or below its *watermark* (P14).
@@ -107,7 +107,7 @@ pub(crate) struct Logs {
 impl Logs {
     /// Issues a timestamp that is later than any this node has issued or applied.
     pub(crate) fn next_timestamp(&mut self, ctx: &Context) -> Timestamp {
-        self.clock = self.clock.tick(ctx.wall);
+        self.clock = self.clock.tick(ctx.time);
         Timestamp {
             hlc: self.clock,
             replica_id: ctx.replica_id,
@@ -132,9 +132,17 @@ impl Logs {
         if let Some(oldest) = self.vector.oldest_if_full(ctx.sizes.replica_ids)
             && ctx.replica_id < oldest
         {
-            ctx.request_replica_id(NewReplicaId::BelowWatermark, oldest.started_ms());
+            self.request_newest_replica_id(ctx);
         }
         !ctx.is_halted
+    }
+
+    /// Requests a replica ID above all known ones, as in a Lamport clock. The wall clock cannot be relied on for that, and
+    /// an ID just above the watermark would be the next to be dropped (P14).
+    fn request_newest_replica_id(&self, ctx: &mut Context) {
+        let writers = self.vector.replica_ids().map(|(writer, _)| writer);
+        let newest = writers.fold(self.vector.watermark(), Ord::max);
+        ctx.request_replica_id(NewReplicaId::BelowWatermark, newest.started_ms());
     }
 
     /// Appends an op to this gateway's log, applies it, and queues it to be pushed. The op's chain must already be in
@@ -232,7 +240,7 @@ impl Logs {
             });
         }
         if ctx.replica_id <= watermark {
-            ctx.request_replica_id(NewReplicaId::BelowWatermark, watermark.started_ms());
+            self.request_newest_replica_id(ctx);
         }
     }
 
@@ -346,8 +354,8 @@ impl Logs {
         }
     }
 
-    /// Tries to apply the next op in the log of `writer`. Returns `false` if the op has to wait for the local clock to
-    /// catch up, or for block hashes.
+    /// Tries to apply the next op in the log of `writer`. Returns `false` if the op has to wait for its time to
+    /// arrive, or for block hashes.
     fn try_apply(
         &mut self,
         ctx: &mut Context,
@@ -380,7 +388,7 @@ impl Logs {
         self.content.stop_waiting(writer);
         self.observe_timestamp(timestamp);
         ctx.record_event(MeshEvent::Applied {
-            delay_ms: ctx.wall.0.saturating_sub(timestamp.hlc.ms()),
+            delay_ms: ctx.time.0.saturating_sub(timestamp.hlc.ms()),
         });
         self.record_applied(
             ctx,

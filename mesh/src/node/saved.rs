@@ -9,6 +9,8 @@
 //! vector therefore still describes its state exactly (I1), and gateways that saved at different times reconcile as
 //! they would after a partition. A replica that would overwrite newer state is discarded instead (P17).
 //!
+//! The new process continues the saved mesh time, advanced by the time that has passed on the wall clock.
+//!
 //! KV event feeds are not saved. They may be far out of date after a restart, so subscribers read them from the engines
 //! again.
 //!
@@ -20,13 +22,14 @@ use covey_crdt::codec::{decode_chunks, decode_reply, encode_chunks, encode_reply
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::mutant;
 use covey_crdt::repair::Section;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::input::MonoTime;
 use crate::limits::REPLICA_IDS_MAX;
 use crate::node::Node;
+use crate::output::Output;
 use crate::version_vector::{decode_positions, encode_positions};
 
 /// The on-disk form of a section. A golden file pins the layout.
@@ -41,6 +44,9 @@ struct SavedSection {
     /// The targets that the saving replica had not reached itself (P5).
     targets: ByteBuf,
     is_last: bool,
+    /// When the section was saved, in mesh time and on the wall clock.
+    time_ms: u64,
+    wall_ms: u64,
 }
 
 /// Tracks a save in progress.
@@ -69,14 +75,10 @@ pub struct Restore {
     first_vector: Option<BTreeMap<ReplicaId, u64>>,
 }
 
-/// Why a section could not be restored. The caller should stop restoring. Earlier sections stay in the replica.
+/// The bytes are not a valid section, so the file is damaged. The caller should stop restoring. Earlier sections stay in
+/// the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestoreError {
-    /// The bytes are not a valid section, so the file is damaged.
-    Malformed,
-    /// The section has timestamps in the future (clock rule c). The clock is wrong now, or was wrong during the save.
-    FutureTimestamp,
-}
+pub struct MalformedSection;
 
 impl Node {
     /// Starts saving the replica. Returns `None` while the node is joining, because an existing file may be more
@@ -118,6 +120,8 @@ impl Node {
             vector: ByteBuf::from(encode_positions(vector_changes)),
             targets: ByteBuf::from(encode_positions(self.repair.unmet_targets())),
             is_last: save.is_complete,
+            time_ms: self.ctx.time.0.max(logs.clock().ms()),
+            wall_ms: self.ctx.wall.0,
         };
         Some(rmp_serde::to_vec(&saved).expect("encoding byte buffers should not fail"))
     }
@@ -127,25 +131,31 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns a [`RestoreError`] if the section is malformed or has timestamps in the future.
+    /// Returns [`MalformedSection`] if the section cannot be decoded.
     pub fn restore_section(
         &mut self,
         now: MonoTime,
         wall: WallMs,
         restore: &mut Restore,
         bytes: &[u8],
-    ) -> Result<(), RestoreError> {
-        let saved: SavedSection =
-            rmp_serde::from_slice(bytes).map_err(|_| RestoreError::Malformed)?;
+    ) -> Result<(), MalformedSection> {
+        let saved: SavedSection = rmp_serde::from_slice(bytes).map_err(|_| MalformedSection)?;
         let section = Section {
-            chunks: decode_chunks(&saved.chunks).map_err(|_| RestoreError::Malformed)?,
-            reply: decode_reply(&saved.reply).map_err(|_| RestoreError::Malformed)?,
+            chunks: decode_chunks(&saved.chunks).map_err(|_| MalformedSection)?,
+            reply: decode_reply(&saved.reply).map_err(|_| MalformedSection)?,
         };
-        let vector = decode_positions(&saved.vector).ok_or(RestoreError::Malformed)?;
-        let targets = decode_positions(&saved.targets).ok_or(RestoreError::Malformed)?;
+        let vector = decode_positions(&saved.vector).ok_or(MalformedSection)?;
+        let targets = decode_positions(&saved.targets).ok_or(MalformedSection)?;
 
-        self.ctx.now = now;
-        self.ctx.wall = wall;
+        // A wall clock that went backwards counts as no time having passed.
+        let time_ms = saved
+            .time_ms
+            .saturating_add(wall.0.saturating_sub(saved.wall_ms));
+        let is_first_section = restore.first_vector.is_none();
+        self.clock.resume_at(now, MeshMs(time_ms), is_first_section);
+        self.set_time(now, wall);
+        self.ctx.output(Output::Time(self.ctx.time));
+
         // The network only opens after the last section, so restoring must not use up the time allowed for finding
         // peers (R7).
         self.repair.started_at = now;
@@ -175,18 +185,13 @@ impl Node {
     }
 
     /// Merges a section's state into the replica, and advances the hybrid logical clock to its newest timestamp.
-    fn merge_section(&mut self, section: &Section) -> Result<(), RestoreError> {
-        let newest = section.reply.newest();
-        if newest.is_some_and(|timestamp| self.ctx.is_future(timestamp)) {
-            return Err(RestoreError::FutureTimestamp);
-        }
-
+    fn merge_section(&mut self, section: &Section) -> Result<(), MalformedSection> {
         // Even a failed merge may have changed the replica, so notify the host before checking the result.
         let result = self.logs.replica.merge_section(section);
         self.logs.emit_changes(&mut self.ctx);
-        result.map_err(|_| RestoreError::Malformed)?;
+        result.map_err(|_| MalformedSection)?;
 
-        if let Some(timestamp) = newest {
+        if let Some(timestamp) = section.reply.newest() {
             self.logs.observe_timestamp(timestamp);
         }
         self.workers.record_restored(section.reply.incarnations());

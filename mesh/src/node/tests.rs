@@ -176,14 +176,26 @@ impl Net {
 
     /// Adds an unlinked node with a custom configuration, and returns its index.
     pub(super) fn add(&mut self, config: NodeConfig, sizes: Sizes) -> usize {
+        self.add_with_clock(config, sizes, 0)
+    }
+
+    /// Like [`Self::add`], for a node whose wall clock is `offset_ms` ahead.
+    pub(super) fn add_with_clock(
+        &mut self,
+        config: NodeConfig,
+        sizes: Sizes,
+        offset_ms: i64,
+    ) -> usize {
         let nth = self.nodes.len();
-        let wall = WallMs(EPOCH_MS + self.now_ms);
+        let wall = WallMs((EPOCH_MS + self.now_ms).saturating_add_signed(offset_ms));
         let replica_id = ReplicaId::new(wall.0 + nth as u64, 7);
         let seed = nth as u64;
 
         let mut node = Node::new(config, replica_id, seed, self.now(), wall);
         node.set_sizes(sizes);
-        self.push(node)
+        self.push(node);
+        self.offsets_ms[nth] = offset_ms;
+        nth
     }
 
     /// Simulates a cloned machine by adding an unlinked copy of a running node.
@@ -241,7 +253,7 @@ impl Net {
                 } => self.adopt_replica_id(nth, why, after_ms),
                 Output::Feed(command) => self.commands[nth].push(command),
                 Output::Changed(change) => self.changes[nth].push(change),
-                Output::Load { .. } => {}
+                Output::Load { .. } | Output::Time(_) => {}
                 Output::Register { register, .. } => self.registers.push(register),
                 Output::Pending {
                     replica_id,
@@ -267,7 +279,7 @@ impl Net {
 
         let now = self.now();
         let wall = self.wall(nth);
-        let replica_id = ReplicaId::new(wall.0.max(after_ms + 1), 8);
+        let replica_id = ReplicaId::new(wall.0.max(after_ms + 1), 8 + nth as u128);
         self.nodes[nth].adopt_replica_id(replica_id, now, wall);
         self.collect(nth);
 

@@ -106,7 +106,7 @@ hex! {
 /// A hybrid logical clock timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TimestampRow {
-    /// Unix time in milliseconds.
+    /// Mesh time in milliseconds.
     pub ms: u64,
     /// Number of earlier timestamps in the same millisecond.
     pub counter: u16,

@@ -4,7 +4,6 @@
 //! See the [crate documentation](crate) for terms such as op, feed and donor.
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
-use serde::{Deserialize, Serialize};
 
 use crate::class::Class;
 
@@ -12,8 +11,6 @@ use crate::class::Class;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum DropReason {
-    /// This gateway's clock is ahead of the mesh (P11).
-    Clock,
     /// The op belongs to an outdated incarnation of the worker.
     Incarnation,
     /// A limit was reached: workers, keyspaces, blocks, or ops that wait while the gateway joins.
@@ -27,7 +24,7 @@ pub enum DropReason {
 pub enum MeshEvent {
     /// An op from a peer was applied.
     Applied {
-        /// The op's age by the local wall clock, in milliseconds, or 0 if its timestamp is in the future.
+        /// The op's age in mesh time, in milliseconds, or 0 if its timestamp is in the future.
         delay_ms: u64,
     },
     /// A peer sent ops that this node already has.
@@ -151,12 +148,10 @@ pub enum MeshEvent {
     Clean,
     /// The replica became dirty: it contains state that its version vector does not account for yet.
     Dirty,
-    /// The local clock moved into or out of tolerance (P11).
-    Clock {
-        /// The new state.
-        state: ClockState,
-        /// Milliseconds ahead of the median; negative if behind.
-        ahead_ms: i64,
+    /// The gateway adopted other gateways' mesh time, which differed from its own (P11).
+    TimeAdopted {
+        /// How far its mesh time stepped, in milliseconds; negative if it stepped back.
+        step_ms: i64,
     },
     /// A worker's boot ID is flapping, which suggests that two engines share an address. The change was ignored.
     BootIdFlaps {
@@ -263,7 +258,7 @@ pub enum AbortReason {
     LinkDown,
     /// The donor refused because it is joining.
     Refused,
-    /// A reply contained timestamps too far ahead of the local clock (clock rule c).
+    /// A reply contained timestamps too far ahead of mesh time (P18).
     FutureTimestamp,
     /// A reply did not parse or did not match the request.
     Malformed,
@@ -271,41 +266,6 @@ pub enum AbortReason {
 
 impl AbortReason {
     /// Returns the name used in metrics and logs.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        <Self as strum::VariantNames>::VARIANTS[self as usize]
-    }
-}
-
-/// How the local clock compares with the median clock of all live gateways (P11).
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    strum::VariantNames,
-)]
-#[serde(rename_all = "lowercase")]
-#[strum(serialize_all = "snake_case")]
-pub enum ClockState {
-    /// The clock is within tolerance, or there is no peer to compare it with.
-    #[default]
-    Good,
-    /// The clock is too far ahead. The gateway stops publishing timestamped ops.
-    Ahead,
-    /// The clock is too far behind. The gateway reports this but keeps publishing placements.
-    Behind,
-}
-
-impl ClockState {
-    /// Returns the name used in status lines and metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         <Self as strum::VariantNames>::VARIANTS[self as usize]

@@ -11,13 +11,11 @@ use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
-use crate::clock::Clock;
+use crate::clock::MeshClock;
 use crate::context::Context;
 use crate::events::Events;
 use crate::input::MonoTime;
-use crate::limits::{
-    CLOCK_SKEW_MS_MAX, SEQ_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED,
-};
+use crate::limits::{SEQ_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
 use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{Members, Peer};
@@ -40,7 +38,7 @@ pub(crate) struct Components<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) ctx: &'a Context,
     pub(crate) members: &'a Members,
-    pub(crate) clock: &'a Clock,
+    pub(crate) clock: &'a MeshClock,
     pub(crate) logs: &'a Logs,
     pub(crate) repair: &'a Repair,
     pub(crate) events: &'a Events,
@@ -70,7 +68,6 @@ impl Components<'_> {
             phase: self.repair.phase(),
             digest: self.digest_if_clean(),
             vector: format!("{:016x}", self.logs.vector.hash()),
-            clock: self.clock.state().name().to_owned(),
             clock_ahead_ms: self.clock_ahead_ms(),
             workers: counts.workers,
             holders: counts.holders,
@@ -96,9 +93,7 @@ impl Components<'_> {
     }
 
     fn clock_ahead_ms(&self) -> Option<i64> {
-        self.clock.ahead_ms(self.ctx.now, self.ctx.wall, |peer| {
-            self.members.is_live(peer)
-        })
+        self.clock.wall_ahead_ms(self.ctx.now, self.ctx.wall)
     }
 
     /// Returns size statistics for the replica and its op logs.
@@ -182,9 +177,9 @@ impl Components<'_> {
 
         self.add_replication_lag(now, replica_id, status);
 
-        // The wall clock was last read with the latest input, so extrapolate it to `now`.
-        let wall_ms = i128::from(self.ctx.wall.0) + i128::from(now.since_ms(self.ctx.now));
-        status.offset_ms = self.clock.offset_ms(now, wall_ms, replica_id);
+        status.offset_ms = self
+            .clock
+            .peer_wall_ahead_ms(self.ctx.now, self.ctx.wall, replica_id);
     }
 
     /// Fills in how far this node is behind `peer`, and how far the peer says it is behind this node.
@@ -232,7 +227,7 @@ impl Components<'_> {
         // The peer sample rotates once a second. Each gateway starts at a different offset, so that together their
         // samples cover the mesh.
         let offset = u64::from(self.ctx.replica_id.0 as u16);
-        let rotation = self.ctx.wall.0 / SUMMARY_MS + offset;
+        let rotation = self.ctx.time.0 / SUMMARY_MS + offset;
 
         // A new gateway with other seeds could not tell that DNS has dropped a peer, and would miss it.
         let mut peers = self.peer_statuses(now);
@@ -244,7 +239,6 @@ impl Components<'_> {
             phase: self.repair.phase(),
             digest: self.digest_if_clean(),
             vector: self.logs.vector.hash(),
-            clock: self.clock.state(),
             clock_ahead_ms: self.clock_ahead_ms(),
             replica: self.replica_counts(),
             counters: self.ctx.counters.clone(),
@@ -279,8 +273,10 @@ impl Components<'_> {
 
         let records = self.logs.replica.records();
         let capacities = records.map(|(worker, record)| (worker.clone(), record.capacity_tokens));
+        let wall_ahead_ms = self.ctx.wall.0 as f64 - self.ctx.time.0 as f64;
 
         MeshView {
+            wall_ahead_s: (wall_ahead_ms / 1e3).round() as i64,
             gateways,
             loads: self.loads.total(&self.members.live()),
             capacities: capacities.collect(),
@@ -371,8 +367,5 @@ fn must_be_reported(peer: &PeerStatus) -> bool {
     }
 
     let is_in_sync = peer.lag_ops == Some(0) && peer.lag_ms == Some(0);
-    let has_clock_skew = peer
-        .offset_ms
-        .is_some_and(|ms| ms.unsigned_abs() > CLOCK_SKEW_MS_MAX / 2);
-    !peer.is_reachable() || !is_in_sync || has_clock_skew
+    !peer.is_reachable() || !is_in_sync
 }

@@ -24,10 +24,8 @@ pub struct Status {
     pub digest: Option<String>,
     /// The version vector's hash, as 16 hex digits.
     pub vector: String,
-    /// Clock state: `good`, `ahead` or `behind`.
-    pub clock: String,
-    /// How far the local clock is ahead of the mesh median, in milliseconds, or `None` if there is no peer to compare
-    /// it with.
+    /// How far the local wall clock is ahead of the median wall clock, in milliseconds, or `None` if there is no peer to
+    /// compare it with. The mesh does not depend on wall clocks.
     pub clock_ahead_ms: Option<i64>,
     /// Number of workers, excluding removed ones.
     pub workers: u64,
@@ -107,7 +105,7 @@ pub struct PeerStatus {
     pub their_lag_ms: Option<u64>,
     /// The latest round-trip time in microseconds, excluding the peer's delay in responding.
     pub rtt_us: Option<u64>,
-    /// How far the peer's clock is ahead of this node's, in milliseconds.
+    /// How far the peer's wall clock is ahead of this node's, in milliseconds.
     pub offset_ms: Option<i64>,
     /// The transport's measurements of the link, if it has reported any.
     #[serde(default)]

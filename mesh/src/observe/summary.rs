@@ -14,7 +14,7 @@ use smol_str::SmolStr;
 use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
 use crate::limits::{SEQ_MAX, SUMMARY_FEEDS, SUMMARY_PEERS_MAX, SUMMARY_WORKERS};
-use crate::observe::mesh_event::{ClockState, MeshEvent};
+use crate::observe::mesh_event::MeshEvent;
 use crate::observe::seeds::SeedRecord;
 use crate::observe::status::PeerStatus;
 use crate::phase::Phase;
@@ -37,9 +37,7 @@ pub struct Summary {
     pub digest: Option<String>,
     /// The version vector's hash.
     pub vector: u64,
-    /// Whether the gateway's clock is within tolerance.
-    pub clock: ClockState,
-    /// How far the gateway's clock is ahead of the mesh median, in milliseconds.
+    /// How far the gateway's wall clock is ahead of the median wall clock, in milliseconds.
     pub clock_ahead_ms: Option<i64>,
     /// The replica's size.
     pub replica: ReplicaCounts,
@@ -289,7 +287,7 @@ pub struct PeerSummary {
     pub lag_ms: Option<u64>,
     /// The round-trip time in microseconds: the transport's measurement, or else that of the latest exchange.
     pub rtt_us: Option<u64>,
-    /// How far the peer's clock is ahead of the reporting gateway's, in milliseconds.
+    /// How far the peer's wall clock is ahead of the reporting gateway's, in milliseconds.
     pub offset_ms: Option<i64>,
     /// How a seed last listed the peer.
     #[serde(default)]
@@ -348,9 +346,9 @@ pub struct WorkerSummary {
     pub is_complete: bool,
     /// The low 64 bits of the digest of the worker's record and coverage.
     pub digest: u64,
-    /// The worker's highest placement watermark, as Unix time in milliseconds.
+    /// The worker's highest placement watermark, as mesh time in milliseconds.
     pub watermark_ms: Option<u64>,
-    /// When the worker's newest placement was made, as Unix time in milliseconds.
+    /// When the worker's newest placement was made, as mesh time in milliseconds.
     pub newest_ms: Option<u64>,
 }
 
@@ -407,6 +405,17 @@ pub struct MeshView {
     pub capacities: BTreeMap<WorkerId, Option<u64>>,
     /// The workers in the replica that neither this gateway nor a linked peer lists. They may be gone, or cut off.
     pub unlisted: BTreeSet<WorkerId>,
+    /// How far this gateway's wall clock is ahead of mesh time. It is rounded to seconds, so that converted times stay
+    /// the same from one view to the next.
+    pub wall_ahead_s: i64,
+}
+
+impl MeshView {
+    /// Converts a mesh time to a Unix time on this gateway's wall clock, both in milliseconds.
+    #[must_use]
+    pub const fn unix_ms(&self, mesh_ms: u64) -> u64 {
+        mesh_ms.saturating_add_signed(self.wall_ahead_s.saturating_mul(1_000))
+    }
 }
 
 /// Returns whether all numbers are small enough to sum without overflow.

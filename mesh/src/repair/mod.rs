@@ -218,7 +218,7 @@ impl Repair {
             return self.reject_reply(ctx, members, from);
         };
 
-        // Merging a timestamp from the future would drag our hybrid logical clock along with it (clock rule c).
+        // Merging a timestamp from the future would drag our hybrid logical clock along with it (P18).
         let is_from_future = reply.newest().is_some_and(|newest| ctx.is_future(newest));
         if is_from_future && !mutant::is_active("future-slice-accepted") {
             members.avoid_donor(from, ctx.now.plus_ms(AVOID_FUTURE_MS));
@@ -486,8 +486,8 @@ impl Repair {
         discard_replica: bool,
         expects_peers: bool,
     ) {
-        // Only a peer can reveal that saved state is outdated, so even a gateway without seeds waits for one then.
-        let expects_peers = expects_peers || self.saved.is_outdated();
+        // Only a peer can reveal that a replica is outdated, so even a gateway without seeds waits for one then.
+        let expects_peers = expects_peers || discard_replica;
         let previous = std::mem::replace(self, Self::new(now, expects_peers));
 
         self.saved = if discard_replica {

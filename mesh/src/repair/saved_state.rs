@@ -6,13 +6,16 @@
 //! A restored replica is therefore compared with a peer's in a repair session before it is shared. If it is outdated,
 //! the node discards it and joins again. Dropping only the affected workers is not an option, because the version
 //! vector would still count their ops (I1). Labels cannot be relearned from traffic, so they are published again.
+//!
+//! A replica is also outdated if its timestamps are in the future, because the gateway has adopted an earlier mesh time
+//! (R8). It is replaced in the same way.
 
 use std::collections::BTreeMap;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::repair::DiffReply;
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::Timestamp;
+use covey_crdt::timestamp::{Hlc, Timestamp};
 use covey_crdt::worker::WorkerRecord;
 
 /// How many sessions a gateway that joined alone starts before it shares its replica unchecked (I10).
@@ -105,12 +108,30 @@ impl SavedState {
         });
 
         if comparison.outranks_donor && comparison.newest_received > comparison.newest_saved {
-            let labelled = replica
-                .records()
-                .filter(|(_, record)| record.meta.is_some())
-                .map(|(worker, record)| (worker.clone(), record.clone()));
-            *self = Self::Outdated(labelled.collect());
+            self.set_outdated(replica, 0);
         }
+    }
+
+    /// Marks the replica to be discarded, and keeps its labels. Their timestamps move by `step_ms`, as mesh time just
+    /// did, so that they only replace labels that are really older.
+    pub(crate) fn set_outdated(&mut self, replica: &Replica, step_ms: i64) {
+        let mut records = match std::mem::take(self) {
+            Self::Settled | Self::Unchecked(_) => Vec::new(),
+            Self::Outdated(records) | Self::Discarded(records) | Self::Replaced(records) => records,
+        };
+        let labelled = replica
+            .records()
+            .filter(|(_, record)| record.meta.is_some());
+        records.extend(labelled.map(|(worker, record)| (worker.clone(), record.clone())));
+
+        for meta in records
+            .iter_mut()
+            .filter_map(|(_, record)| record.meta.as_mut())
+        {
+            let hlc = meta.timestamp.hlc;
+            meta.timestamp.hlc = Hlc::new(hlc.ms().saturating_add_signed(step_ms), hlc.counter());
+        }
+        *self = Self::Outdated(records);
     }
 
     pub(super) fn on_session_done(&mut self) {
@@ -121,7 +142,7 @@ impl SavedState {
         }
     }
 
-    /// Returns the state that follows when the node discards its replica, for whatever reason.
+    /// Returns the state that follows when the node discards its replica.
     pub(super) fn after_discard(self) -> Self {
         match self {
             Self::Settled | Self::Unchecked(_) => Self::Settled,

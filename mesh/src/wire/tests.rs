@@ -7,17 +7,19 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::clock::MeshClock;
 use crate::events::feed::{FeedHealth, FeedReport, Role};
+use crate::input::MonoTime;
 use crate::input::{Batch, Problem, RoutingStats, sanitize_text};
 use crate::limits::{
     BATCH_BYTES_MAX, SEQ_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS, SUMMARY_NAMES_MAX,
     SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX,
     SUMMARY_WORKERS,
 };
-use crate::observe::mesh_event::ClockState;
 use crate::observe::seeds::{SeedId, SeedRecord};
 use crate::observe::summary::{Counters, FeedSummary, PeerSummary, ReplicaCounts, WorkerSummary};
 use crate::phase::Phase;
+use covey_crdt::timestamp::WallMs;
 
 const GOLDEN: &str = include_str!("../../tests/golden/frames-6.txt");
 
@@ -45,7 +47,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         name: "gw-a".to_owned(),
         cluster: "prod".to_owned(),
         block_bytes: 256,
-        wall_ms: 1_764_000_000_000,
+        clock: MeshClock::new(MonoTime::default(), WallMs(1_764_000_000_000))
+            .report(MonoTime::from_ms(5_000), WallMs(1_764_000_003_000)),
         mono_us: 5,
         echo_us: 6,
         held_us: 7,
@@ -242,7 +245,6 @@ fn summary() -> Summary {
         phase: Phase::Clean,
         digest: Some("0123456789abcdef0123456789abcdef".to_owned()),
         vector: 7,
-        clock: ClockState::Behind,
         clock_ahead_ms: Some(-300),
         replica: ReplicaCounts {
             ops_applied: 400,

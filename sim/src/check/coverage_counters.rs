@@ -15,9 +15,6 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Applied { .. } => "applied",
         MeshEvent::Duplicate { .. } => "duplicate",
         MeshEvent::Dropped {
-            reason: DropReason::Clock,
-        } => "dropped-clock",
-        MeshEvent::Dropped {
             reason: DropReason::Incarnation,
         } => "dropped-incarnation",
         MeshEvent::Dropped {
@@ -83,7 +80,7 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Joined { .. } => "joined",
         MeshEvent::Clean => "clean",
         MeshEvent::Dirty => "dirty",
-        MeshEvent::Clock { .. } => "clock",
+        MeshEvent::TimeAdopted { .. } => "time-adopted",
         MeshEvent::BootIdFlaps { .. } => "boot-id-flaps",
         MeshEvent::UnlistedRemoved { .. } => "unlisted-removed",
         MeshEvent::FeedApplied { .. } => "feed-applied",
@@ -155,7 +152,7 @@ pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'stat
 
 /// Coverage counters that every batch of at least 300 seeds must hit.
 const REQUIRED: &str = "
-    applied blocked capacity-grew capacity-shrank clean clock clock-far clock-frozen cloned cut dirty dropped-clock
+    applied blocked capacity-grew capacity-shrank clean time-adopted clock-far clock-frozen cloned cut dirty
     dropped-incarnation dropped-unknown-worker expiry-moved degrade flap frame-delayed generation-outrun generation-raised
     hash-collision heal held-for-clock inexact joined joint-start left-clock left-cut left-dead left-slow link-lost
     link-replaced link-timeout membership-wrong new-replica-id-below-watermark new-replica-id-clock-stepped new-replica-id-cloned

@@ -72,8 +72,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "median-without-self",
         found_by: FoundBy::Swarm(122),
-        description: "P11 off: the clock median excludes the gateway itself, so one slow gateway silences two \
-            healthy ones",
+        description: "P11 off: a gateway has no vote in its own median, so it follows a single peer with a wrong time",
     },
     Mutant {
         name: "late-probe-believed",
@@ -146,7 +145,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "future-slice-accepted",
         found_by: FoundBy::Swarm(18),
-        description: "rule (c) off: repair accepts timestamps and watermarks beyond the clock tolerance",
+        description: "P18 off: repair accepts timestamps and watermarks beyond the clock tolerance",
     },
     Mutant {
         name: "adopts-v-end",
@@ -189,18 +188,17 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "step-back-ignored",
         found_by: FoundBy::Swarm(12),
-        description: "rule (d) off: after its clock stepped back, a gateway still issues timestamps from the old, \
-            faster clock",
+        description: "R8 off: after its time stepped back, a gateway keeps its replica and issues future timestamps",
     },
     Mutant {
-        name: "ahead-publishes",
+        name: "follows-latest-clock",
         found_by: FoundBy::Swarm(0),
-        description: "rule (a) off: a gateway whose clock is ahead of the mesh still publishes",
+        description: "P11 off: gateways follow the latest time instead of the median, so one fast clock ages all coverage",
     },
     Mutant {
         name: "timestamps-before-joining",
         found_by: FoundBy::Swarm(0),
-        description: "rule (e) off: a joining gateway publishes before it has merged the clock reading of a peer",
+        description: "R7 off: a joining gateway publishes before it has adopted its peers' time",
     },
     Mutant {
         name: "dead-incarnation-applied",
@@ -246,7 +244,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "queue-ignores-peers",
-        found_by: FoundBy::Twin(23, Twin::OneGateway),
+        found_by: FoundBy::Twin(5, Twin::OneGateway),
         description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
     },
     Mutant {

@@ -1,4 +1,4 @@
-//! A gateway's simulated wall clock, which can be skewed, drift, jump and freeze.
+//! A machine's simulated clocks: an oscillator that can drift, and a wall clock that can also be skewed, jump and freeze.
 //!
 //! All `now_us` arguments are the true virtual time since the start of the run.
 
@@ -6,10 +6,8 @@ use covey_crdt::timestamp::WallMs;
 
 /// The true wall time at the start of a run, in milliseconds since the Unix epoch.
 pub(crate) const EPOCH_MS: u64 = 1_764_000_000_000;
-/// The maximum skew that remains after a clock is corrected.
-const RESIDUAL_SKEW_MS: i64 = 100;
 
-/// A wall clock.
+/// A machine's oscillator and wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     offset_us: i64,
@@ -27,14 +25,33 @@ impl Clock {
         }
     }
 
-    /// Returns what the clock would read if it were not frozen, in microseconds since the Unix epoch.
-    fn running_us(&self, now_us: u64) -> i64 {
-        let elapsed_us = now_us as i64;
-        let drift_us = elapsed_us / 1_000 * self.drift_ppm / 1_000;
-        (EPOCH_MS as i64 * 1_000 + elapsed_us + drift_us).saturating_add(self.offset_us)
+    /// Returns the microseconds that the oscillator has counted since the start of the run.
+    pub(crate) const fn oscillator_us(&self, now_us: u64) -> u64 {
+        if self.drift_ppm == 0 {
+            return now_us;
+        }
+        (now_us as u128 * self.ticks_per_s() / 1_000_000) as u64
     }
 
-    /// Reads the clock.
+    /// Returns the true time at which the oscillator reaches `oscillator_us`.
+    pub(crate) const fn true_time_us(&self, oscillator_us: u64) -> u64 {
+        if self.drift_ppm == 0 {
+            return oscillator_us;
+        }
+        (oscillator_us as u128 * 1_000_000).div_ceil(self.ticks_per_s()) as u64
+    }
+
+    const fn ticks_per_s(&self) -> u128 {
+        (1_000_000 + self.drift_ppm) as u128
+    }
+
+    /// Returns what the wall clock would read if it were not frozen, in microseconds since the Unix epoch.
+    const fn running_us(&self, now_us: u64) -> i64 {
+        let correct_us = EPOCH_MS * 1_000 + self.oscillator_us(now_us);
+        (correct_us as i64).saturating_add(self.offset_us)
+    }
+
+    /// Reads the wall clock.
     pub(crate) fn wall(&self, now_us: u64) -> WallMs {
         let reading_us = self
             .stopped_at_us
@@ -66,17 +83,6 @@ impl Clock {
             self.offset_us += stopped - self.running_us(now_us);
         }
     }
-
-    /// Unfreezes the clock and removes its drift. Sets the skew to `error_ms` if given, and otherwise clamps it to
-    /// [`RESIDUAL_SKEW_MS`].
-    pub(crate) fn correct(&mut self, now_us: u64, error_ms: Option<i64>) {
-        self.resume(now_us, false);
-
-        let true_time_us = Self::default().running_us(now_us);
-        let skew_ms = (self.running_us(now_us) - true_time_us) / 1_000;
-        let residual_ms = skew_ms.clamp(-RESIDUAL_SKEW_MS, RESIDUAL_SKEW_MS);
-        *self = Self::new(error_ms.unwrap_or(residual_ms), 0);
-    }
 }
 
 #[cfg(test)]
@@ -100,14 +106,20 @@ mod tests {
     }
 
     #[test]
-    fn a_corrected_clock_has_a_small_error_and_a_large_jump_does_not_overflow() {
+    fn a_timer_fires_when_a_drifting_oscillator_has_just_reached_its_deadline() {
+        for drift_ppm in [-500, 0, 137] {
+            let clock = Clock::new(0, drift_ppm);
+            let due_us = clock.true_time_us(123_456_789);
+            assert!(clock.oscillator_us(due_us) >= 123_456_789);
+            assert!(clock.oscillator_us(due_us - 1) < 123_456_789);
+        }
+    }
+
+    #[test]
+    fn a_large_jump_does_not_overflow() {
         let mut clock = Clock::new(0, 0);
         clock.step(1 << 47);
         assert_eq!(clock.wall(5_000_000).0, EPOCH_MS + 5_000 + (1 << 47));
-        clock.correct(5_000_000, None);
-        assert_eq!(clock.wall(5_000_000).0, EPOCH_MS + 5_100);
-        clock.correct(5_000_000, Some(-700));
-        assert_eq!(clock.wall(6_000_000).0, EPOCH_MS + 5_300);
         clock.step(i64::MIN);
         assert_eq!(clock.wall(0).0, 0);
     }

@@ -59,7 +59,7 @@ pub enum Defect {
     NoInbound,
     /// Frames from the gateway do not arrive.
     NoOutbound,
-    /// The wall clock is wrong.
+    /// The wall clock steps when the faults end. The gateway must converge like a healthy one.
     Clock {
         /// Milliseconds ahead of true time; negative if behind.
         ms: i64,
@@ -123,7 +123,7 @@ pub struct Plan {
     /// Each wall clock's initial error in milliseconds. If empty, all clocks are correct.
     #[serde(default)]
     pub offsets_ms: Vec<i64>,
-    /// Drift of each wall clock in parts per million. If empty, there is no drift.
+    /// Drift of each machine's oscillator, and so of both its clocks, in parts per million. If empty, there is no drift.
     #[serde(default)]
     pub drifts_ppm: Vec<i64>,
     /// Network delays and failures.
@@ -298,15 +298,6 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns whether any gateway's wall clock is wrong at some time.
-    pub(crate) fn has_clock_faults(&self) -> bool {
-        let changes_clock =
-            |event: &Event| matches!(event.fault, Fault::Step { .. } | Fault::Freeze { .. });
-        !self.offsets_ms.is_empty()
-            || !self.drifts_ppm.is_empty()
-            || self.events.iter().any(changes_clock)
-    }
-
     /// Returns whether replicas may have to drop tombstones, because the plan lowers their limit or its deployments
     /// replace more workers than that.
     pub(crate) fn may_cut_tombstones(&self) -> bool {
@@ -387,12 +378,14 @@ impl Plan {
             .unwrap_or_else(|| Traffic::common_block_tokens(&self.traffic()))
     }
 
-    /// Returns the defect that a gateway keeps after the faults, if any.
+    /// Returns the defect that a gateway keeps after the faults, if any. A wrong clock does not count, because it
+    /// must make no difference.
     #[must_use]
     pub fn defect(&self, node: usize) -> Option<Defect> {
         self.broken
             .iter()
             .find(|broken| broken.node == node)
             .map(|broken| broken.defect)
+            .filter(|defect| !matches!(defect, Defect::Clock { .. }))
     }
 }

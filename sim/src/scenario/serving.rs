@@ -57,8 +57,7 @@ pub struct Serving {
     /// The longest time that a request or a probe needs between a gateway and a worker, in milliseconds.
     #[serde(default)]
     pub worker_delay_ms: u64,
-    /// Whether each router reads its own machine's clocks, with all their faults, instead of the true time. A plan
-    /// with clock faults implies this.
+    /// Whether each router's monotonic clock starts with its process, instead of showing the time of the run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_local_clocks: bool,
     /// Starts and stops workers according to the load.

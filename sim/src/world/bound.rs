@@ -35,11 +35,11 @@ pub(super) fn initial_ms(plan: &Plan) -> u64 {
     let defect_delays_ms = plan.broken.iter().filter_map(|broken| match broken.defect {
         // A stalled donor is abandoned after the session timeout, and each stall can outlast that timeout.
         Defect::Slow { for_ms, .. } => Some(for_ms + REPAIR_TIMEOUT_MS),
-
-        // A gateway cannot tell by itself that its clock is ahead. Its peers defer its operations until their clocks
-        // catch up with the timestamps.
-        Defect::Clock { ms } => u64::try_from(ms).ok(),
-        Defect::Dead | Defect::Isolated | Defect::NoInbound | Defect::NoOutbound => None,
+        Defect::Dead
+        | Defect::Isolated
+        | Defect::NoInbound
+        | Defect::NoOutbound
+        | Defect::Clock { .. } => None,
     });
     let feeds_ms = if plan.feeds.is_some() { FEEDS_MS } else { 0 };
 

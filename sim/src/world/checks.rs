@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_mesh::input::counted_restarts;
-use covey_mesh::limits::CLOCK_SKEW_MS_MAX;
+use covey_mesh::limits::{CLOCK_SKEW_MS_MAX, REPLICA_AHEAD_MS_MAX};
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 use covey_status::out_of_sync_reason;
@@ -242,15 +242,17 @@ impl World {
         }
     }
 
-    /// Checks that no timestamp in a node's replica is ahead of the node's clock by more than the tolerated skew,
-    /// `CLOCK_SKEW_MS_MAX` (clock rules b and c).
+    /// Checks that a node has accepted no timestamp from the future (rule P18), and keeps none for long after its time
+    /// has stepped back (rule R8).
     fn check_future_timestamps(&mut self, slot_index: usize) {
         let slot = &self.slots[slot_index];
         let Some(node) = slot.active_node() else {
             return;
         };
 
-        let limit_ms = self.wall_time(slot_index).0 + CLOCK_SKEW_MS_MAX + 10;
+        let time = node.time(self.mono_time(slot_index));
+        let accepted_ms = time.max(slot.latest_time).0 + CLOCK_SKEW_MS_MAX;
+        let limit_ms = accepted_ms.min(time.0 + REPLICA_AHEAD_MS_MAX) + 10;
         let newest_per_holder = node.replica().holders().map(|(worker, _, placed)| {
             let last = placed
                 .segments(None)
@@ -264,7 +266,7 @@ impl World {
                 "{} has a timestamp of {ms} ms on {worker}, above the limit of {limit_ms} ms",
                 slot.name
             );
-            self.report_violation("rules b and c", message);
+            self.report_violation("P18", message);
         }
     }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
 use covey_mesh::input::counted_restarts;
-use covey_mesh::mesh_event::ClockState;
+use covey_mesh::limits::TIME_TOLERANCE_MS;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
@@ -31,19 +31,6 @@ impl World {
 
     /// Describes the first reason why the healthy gateways have not converged. Returns an empty string if they have.
     pub(super) fn describe_divergence(&self) -> String {
-        for (index, slot, node) in self.nodes() {
-            if let Some(clock) = self.expected_clock(index)
-                && clock != node.clock()
-            {
-                return format!(
-                    "{} reports its clock as {}, not {}",
-                    slot.name,
-                    node.clock().name(),
-                    clock.name()
-                );
-            }
-        }
-
         let healthy: Vec<(usize, &Slot, &Node)> = self
             .nodes()
             .filter(|(index, _, _)| self.is_healthy(*index))
@@ -55,8 +42,20 @@ impl World {
         }
 
         for pair in healthy.windows(2) {
-            let (_, one_slot, one) = pair[0];
-            let (_, other_slot, other) = pair[1];
+            let (one_index, one_slot, one) = pair[0];
+            let (other_index, other_slot, other) = pair[1];
+
+            let one_time = one.time(self.mono_time(one_index));
+            let other_time = other.time(self.mono_time(other_index));
+            let difference_ms = one_time.0.abs_diff(other_time.0);
+            // No gateway can notice a difference that its round trip could explain.
+            if difference_ms > TIME_TOLERANCE_MS.max(self.network.longest_round_trip_ms()) {
+                return format!(
+                    "the mesh times of {} and {} differ by {difference_ms} ms",
+                    one_slot.name, other_slot.name
+                );
+            }
+
             if one.replica().digest() != other.replica().digest() {
                 return format!(
                     "the digests of {} and {} differ",
@@ -64,10 +63,7 @@ impl World {
                 );
             }
 
-            // Version vectors may differ while operations have future timestamps: some gateways defer those operations,
-            // while others already received their effects through anti-entropy repair.
-            let is_waiting_for_clock = one.waits_for_clock() || other.waits_for_clock();
-            if one.vector().hash() != other.vector().hash() && !is_waiting_for_clock {
+            if one.vector().hash() != other.vector().hash() {
                 return format!(
                     "the vectors of {} and {} differ",
                     one_slot.name, other_slot.name
@@ -123,20 +119,6 @@ impl World {
         String::new()
     }
 
-    /// Returns the clock state that a gateway must report after recovery (rule P11), or `None` if its defect prevents
-    /// it from reliably comparing clocks with its peers.
-    fn expected_clock(&self, index: usize) -> Option<ClockState> {
-        match self.plan.defect(index) {
-            None => Some(ClockState::Good),
-            Some(Defect::Clock { ms }) => Some(if ms > 0 {
-                ClockState::Ahead
-            } else {
-                ClockState::Behind
-            }),
-            Some(_) => None,
-        }
-    }
-
     /// Returns the replica IDs whose announcements may reach `observer` late, because they belong to permanently slow
     /// gateways.
     pub(super) fn slow_peers(&self, observer: ReplicaId) -> BTreeSet<ReplicaId> {
@@ -169,10 +151,7 @@ impl World {
             if peer.replica_id() == node.replica_id() {
                 continue;
             }
-            if matches!(
-                self.plan.defect(peer_index),
-                None | Some(Defect::Clock { .. })
-            ) {
+            if self.is_healthy(peer_index) {
                 let loads = peer_slot
                     .local_loads
                     .iter()

@@ -4,7 +4,7 @@
 //! A save is written one section at a time, and replaces the previous file only when complete. Corruption is not
 //! simulated: gateways ignore a damaged file entirely, which is equivalent to losing the disk.
 
-use covey_mesh::node::{Restore, RestoreError, Save};
+use covey_mesh::node::{MalformedSection, Restore, Save};
 
 use super::World;
 use super::event::Event;
@@ -110,8 +110,7 @@ impl World {
                 self.increment_counter("warm-restart-in-sections")
             }
             Ok(()) => self.increment_counter("warm-restart"),
-            Err(RestoreError::FutureTimestamp) => self.increment_counter("warm-restart-future"),
-            Err(RestoreError::Malformed) => self.report_violation(
+            Err(MalformedSection) => self.report_violation(
                 "codec",
                 format!("gw-{slot_index} cannot read its saved replica"),
             ),

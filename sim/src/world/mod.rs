@@ -7,7 +7,7 @@
 //!
 //! A run has three phases. During the *fault phase*, requests arrive and faults are injected. During *recovery*, all
 //! faults end, and the replicas must converge within a bounded time (invariant I10), even if a minority of gateways
-//! remains dead, partitioned, slow or skewed. During the *quiet phase*, the replicas must stay equal and send only
+//! remains dead, partitioned or slow. During the *quiet phase*, the replicas must stay equal and send only
 //! periodic messages.
 //!
 //! Each class of faults has a separate random stream, so the shrinker can remove one class from a failing plan without
@@ -535,9 +535,7 @@ impl World {
 
     /// Reads a gateway's monotonic clock.
     fn mono_time(&self, node: usize) -> MonoTime {
-        MonoTime {
-            us: self.now_us - self.slots[node].mono_zero_us,
-        }
+        self.slots[node].mono_time(self.now_us)
     }
 
     /// Reads a gateway's wall clock, which may be wrong.

@@ -16,7 +16,6 @@ use super::slot::Slot;
 use super::{Checks, World};
 use crate::check::invariants::{LocalPending, PENDING_NUMBERS, PendingSet};
 use crate::kernel::Random;
-use crate::scenario::Defect;
 
 /// The probability that a change is a burst, before dividing by the number of gateways.
 const BURST_CHANCE: f64 = 0.2;
@@ -156,10 +155,7 @@ impl World {
             .nodes()
             .filter(|(_, _, peer)| peer.replica_id() != local_id)
         {
-            if matches!(
-                self.plan.defect(peer_index),
-                None | Some(Defect::Clock { .. })
-            ) {
+            if self.is_healthy(peer_index) {
                 expected.insert(node.replica_id(), &peer_slot.local_pending);
             }
         }

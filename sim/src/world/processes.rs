@@ -6,9 +6,9 @@
 //! back a replica ID that has already been used.
 
 use covey_crdt::id::ReplicaId;
+use covey_crdt::timestamp::MeshMs;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Link, Load, Local, MonoTime};
-use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::{Node, NodeConfig};
 
 use super::World;
@@ -94,8 +94,8 @@ impl World {
 
         // Discard what was tracked for the previous process.
         state.process = 0;
-        state.mono_zero_us = self.now_us;
-        state.reported_clock = ClockState::Good;
+        state.mono_zero_us = state.clock.oscillator_us(self.now_us);
+        state.latest_time = MeshMs::default();
         state.high_water = HighWater::default();
         state.sent = [(0, 0); 3];
         state.worker_list = WorkerList::default();
@@ -144,7 +144,8 @@ impl World {
         if let Some(node) = &mut state.node {
             node.adopt_replica_id(replica_id, mono, wall);
             if node.vector().replica_ids().len() == 0 {
-                // The clock jumped backward, so the node discarded its replica.
+                // The node discarded its replica.
+                state.latest_time = MeshMs::default();
                 state.high_water = HighWater::default();
             }
         }
@@ -192,6 +193,7 @@ impl World {
 
         Some(Box::new(MachineSnapshot {
             mono: self.mono_time(slot),
+            latest_time: state.latest_time,
             worker_list: state.worker_list.clone(),
             local_loads: state.local_loads.clone(),
             peer_loads: state.peer_loads.clone(),
@@ -252,8 +254,9 @@ impl World {
 
         let state = &mut self.slots[slot];
         state.process = process;
-        state.mono_zero_us = self.now_us.saturating_sub(copy.mono.us);
-        state.reported_clock = copy.node.clock();
+        let oscillator_us = state.clock.oscillator_us(self.now_us);
+        state.mono_zero_us = oscillator_us.saturating_sub(copy.mono.us);
+        state.latest_time = copy.latest_time;
         state.high_water = HighWater::default();
         state.worker_list = copy.worker_list;
         state.local_loads = copy.local_loads;

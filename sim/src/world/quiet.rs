@@ -144,7 +144,7 @@ impl World {
         };
 
         let usual_ms = PROPAGATION_MS + self.repair_ms() + new_replica_id_ms;
-        if self.plan.broken.is_empty() {
+        if (0..self.slots.len()).all(|slot| self.is_healthy(slot)) {
             usual_ms
         } else {
             self.outcome.bound_ms.max(usual_ms)
@@ -154,7 +154,7 @@ impl World {
     /// Returns whether any healthy gateway has held operations. Replicas can differ briefly when these are applied.
     fn has_held_ops(&self) -> bool {
         let mut healthy = self.nodes().filter(|(index, _, _)| self.is_healthy(*index));
-        healthy.any(|(_, _, node)| node.waits_for_clock() || node.held_ops() > 0)
+        healthy.any(|(_, _, node)| node.held_ops() > 0)
     }
 
     /// Returns the current activity fingerprint, using the first healthy gateway's version vector.

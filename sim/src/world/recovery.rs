@@ -70,16 +70,9 @@ impl World {
         self.outcome.bound_ms += self.repair_ms();
     }
 
-    /// Restores a gateway's clock, wire version and name, and makes sure that it is running. A permanent clock defect
-    /// is applied here instead of being corrected.
+    /// Restores a gateway's wire version and name, and makes sure that it is running. Its clock stays as wrong as it is.
     fn recover(&mut self, slot: usize) {
-        let error_ms = match self.plan.defect(slot) {
-            Some(Defect::Clock { ms }) => Some(ms),
-            _ => None,
-        };
-        let state = &mut self.slots[slot];
-        state.clock.correct(self.now_us, error_ms);
-        state.copy = None;
+        self.slots[slot].copy = None;
 
         self.abort_shutdown(slot);
         self.set_newer_version(slot, false);
@@ -120,7 +113,7 @@ impl World {
         }
     }
 
-    /// Applies and counts the plan's permanent defects. Clock defects were already applied by [`Self::recover`].
+    /// Applies and counts the plan's permanent defects.
     fn apply_defects(&mut self) {
         for index in 0..self.plan.broken.len() {
             let Broken { node, defect } = self.plan.broken[index];
@@ -132,7 +125,10 @@ impl World {
                 Defect::Isolated => self.cut_permanently(Cut::Isolate { node }),
                 Defect::NoInbound => self.cut_permanently(Cut::Inbound { node }),
                 Defect::NoOutbound => self.cut_permanently(Cut::Outbound { node }),
-                Defect::Clock { .. } => self.increment_counter("left-clock"),
+                Defect::Clock { ms } => {
+                    self.increment_counter("left-clock");
+                    self.slots[node].clock.step(ms);
+                }
                 Defect::Slow { .. } => {
                     self.increment_counter("left-slow");
                     self.stall(index);

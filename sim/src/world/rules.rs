@@ -1,47 +1,38 @@
 //! Checks protocol rules that concern state transitions and so cannot be verified from a snapshot: when a node may
-//! write operations, when it may report clock problems, and what a cache reset must remove.
+//! write operations, when it may adopt another time, and what a cache reset must remove.
 //!
 //! A `slot` is the index of a gateway's simulated machine, and a node is its mesh state machine.
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::mesh_event::{ClockState, DropReason, MeshEvent};
+use covey_mesh::limits::{CLOCK_READING_TTL_MS, TIME_TOLERANCE_MS};
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
 use super::World;
 use crate::check::invariants::Violation;
-use crate::scenario::{Defect, Fault, Plan};
 
-/// A node's clock state and the number of operations it had written, captured before it handles an input.
+/// The number of operations that a node had written before it handled an input.
 pub(super) struct StateBeforeInput {
-    clock: ClockState,
     written: u64,
 }
 
 impl StateBeforeInput {
     pub(super) fn capture(node: &Node) -> Self {
         Self {
-            clock: node.clock(),
             written: node.vector().seq(node.replica_id()),
         }
     }
 
-    /// Checks that the node wrote no operations while its clock was ahead (rule a) or while it was joining (rule e).
+    /// Checks that the node wrote no operations while it was joining (rule R7).
     pub(super) fn check(&self, name: &str, node: &Node) -> Option<Violation> {
         // Nothing was written. The count can also drop to 0 if the node's ID is pruned from the vector (rule P14).
         if node.vector().seq(node.replica_id()) <= self.written {
             return None;
         }
 
-        if self.clock == ClockState::Ahead && node.clock() == ClockState::Ahead {
-            return Some(Violation::new(
-                "rule a",
-                format!("{name} wrote an op although its clock is ahead"),
-            ));
-        }
         if node.phase() == Phase::Joining {
             return Some(Violation::new(
-                "rule e",
+                "R7",
                 format!("{name} wrote an op before it had joined"),
             ));
         }
@@ -50,31 +41,43 @@ impl StateBeforeInput {
 }
 
 impl World {
-    /// Checks a node's clock reports (rule P11). The node must not raise a false alarm, and may only drop operations
-    /// because of its clock after reporting that the clock is ahead.
-    pub(super) fn check_event(&mut self, slot: usize, event: &MeshEvent) {
-        if let MeshEvent::Clock { state, .. } = event {
-            self.slots[slot].reported_clock = *state;
-            if *state != ClockState::Good && has_accurate_clocks(&self.plan) {
-                let name = &self.slots[slot].name;
-                let state = state.name();
-                self.report_violation(
-                    "P11",
-                    format!("{name} reports its clock as {state}, but all clocks are right"),
-                );
-            }
+    /// Checks a step of a node's mesh time. Wrong clocks must not harm the others, so a gateway keeps its time for as long
+    /// as it is in contact with a majority of all gateways that shares this time (rule P11).
+    pub(super) fn check_time_step(&mut self, slot: usize, step_ms: i64) {
+        self.slots[slot].time_adopted_us = self.now_us;
+        let Some(node) = &self.slots[slot].node else {
+            return;
+        };
+        if node.phase() == Phase::Joining {
+            return;
         }
 
-        let is_clock_drop = matches!(
-            event,
-            MeshEvent::Dropped {
-                reason: DropReason::Clock
-            }
-        );
-        if is_clock_drop && self.slots[slot].reported_clock != ClockState::Ahead {
+        let now = self.mono_time(slot);
+        let old_time_ms = node.time(now).0.saturating_add_signed(-step_ms);
+        let status = node.status(now);
+        let is_in_contact = |other: &Node| {
+            let replica_id = other.replica_id().to_string();
+            status.peers.iter().any(|peer| {
+                let has_joined = peer.phase.is_some_and(|phase| phase != Phase::Joining);
+                let has_replied = peer.is_reachable() && peer.rtt_us.is_some();
+                peer.replica_id == replica_id && has_joined && has_replied
+            })
+        };
+        let allies = self.nodes().filter(|(index, other_slot, other)| {
+            // A peer that has only just adopted this time may not have been able to say so yet.
+            let is_settled =
+                self.now_us - other_slot.time_adopted_us > CLOCK_READING_TTL_MS * 1_000;
+            let time_ms = other.time(self.mono_time(*index)).0;
+            let shares_time = time_ms.abs_diff(old_time_ms) <= TIME_TOLERANCE_MS / 2;
+            is_settled && shares_time && is_in_contact(other)
+        });
+
+        let side = 1 + allies.count();
+        if 2 * side > self.slots.len() {
             let message = format!(
-                "{} drops ops because of its clock, which is not ahead",
-                self.slots[slot].name
+                "{} stepped its time by {step_ms} ms, although {side} of {} gateways shared it",
+                self.slots[slot].name,
+                self.slots.len()
             );
             self.report_violation("P11", message);
         }
@@ -88,8 +91,7 @@ impl World {
         };
 
         // A node cannot write the reset in these states.
-        let is_member = node.phase() != Phase::Joining && !self.is_leaving(slot);
-        if node.clock() == ClockState::Ahead || !is_member {
+        if node.phase() == Phase::Joining || self.is_leaving(slot) {
             return;
         }
 
@@ -106,24 +108,4 @@ impl World {
             self.report_violation("R4", message);
         }
     }
-}
-
-/// Returns whether all clocks show the true time during the whole run.
-fn has_accurate_clocks(plan: &Plan) -> bool {
-    // Restoring or cloning a machine counts as a clock fault, because its monotonic clock resumes from the snapshot.
-    let has_clock_fault = plan.events.iter().any(|event| {
-        matches!(
-            event.fault,
-            Fault::Step { .. } | Fault::Freeze { .. } | Fault::Restore { .. } | Fault::Clone { .. }
-        )
-    });
-    let has_clock_defect = plan
-        .broken
-        .iter()
-        .any(|broken| matches!(broken.defect, Defect::Clock { .. }));
-
-    plan.offsets_ms.is_empty()
-        && plan.drifts_ppm.is_empty()
-        && !has_clock_fault
-        && !has_clock_defect
 }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
+use covey_crdt::timestamp::MeshMs;
 use covey_mesh::input::{Input, Load, Local, MonoTime};
-use covey_mesh::mesh_event::ClockState;
 use covey_mesh::node::Node;
 
 use super::disks::Disk;
@@ -55,6 +55,7 @@ impl LogGrowth {
 pub(super) struct MachineSnapshot {
     pub(super) node: Node,
     pub(super) mono: MonoTime,
+    pub(super) latest_time: MeshMs,
     pub(super) worker_list: WorkerList,
     pub(super) local_loads: BTreeMap<WorkerId, Load>,
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
@@ -80,11 +81,13 @@ pub(super) struct Slot {
     pub(super) retired_replica_id: Option<ReplicaId>,
     /// Distinguishes processes that share a replica ID after a clone or restore.
     pub(super) process: u32,
-    /// The virtual time when the monotonic clock read 0.
+    /// The oscillator's count when the monotonic clock read 0.
     pub(super) mono_zero_us: u64,
     pub(super) clock: Clock,
-    /// Clock state that the node reported last.
-    pub(super) reported_clock: ClockState,
+    /// When the node last adopted another side's mesh time.
+    pub(super) time_adopted_us: u64,
+    /// The latest mesh time that the node has had since its replica was empty.
+    pub(super) latest_time: MeshMs,
     pub(super) timer_us: Option<u64>,
     /// When the current suspension ends.
     pub(super) paused_until_us: Option<u64>,
@@ -120,6 +123,18 @@ pub(super) struct Slot {
 }
 
 impl Slot {
+    /// Reads the monotonic clock at the true time `now_us`.
+    pub(super) const fn mono_time(&self, now_us: u64) -> MonoTime {
+        MonoTime {
+            us: self.clock.oscillator_us(now_us) - self.mono_zero_us,
+        }
+    }
+
+    /// Returns the true time at which the monotonic clock reaches `deadline`.
+    pub(super) const fn due_us(&self, deadline: MonoTime) -> u64 {
+        self.clock.true_time_us(self.mono_zero_us + deadline.us)
+    }
+
     /// Creates a machine whose gateway has not started yet.
     pub(super) fn new(name: GatewayName, clock: Clock) -> Self {
         Self {
@@ -132,7 +147,8 @@ impl Slot {
             process: 0,
             mono_zero_us: 0,
             clock,
-            reported_clock: ClockState::Good,
+            time_adopted_us: 0,
+            latest_time: MeshMs::default(),
             timer_us: None,
             paused_until_us: None,
             postponed: VecDeque::new(),

@@ -15,7 +15,7 @@ use crate::check::trace::node_name;
 use crate::kernel::clock::EPOCH_MS;
 use crate::scenario::{Cut, has_node};
 
-/// Clock skew above this threshold is shown as a fault. The mesh tolerates smaller skew.
+/// A wall clock error above this threshold is shown as a fault.
 const CLOCK_ERROR_MS: u64 = 250;
 
 /// The state of the mesh at one point in time.
@@ -71,8 +71,13 @@ impl World {
             self.add_self_reports(&mut snapshot);
         }
 
+        // The dashboard shows the time of the run, so its view must not convert mesh times to dates.
+        let mut nodes = self.nodes();
+        let node = nodes.find(|(slot, ..)| viewer.is_none_or(|viewer| viewer == *slot));
+        let time_ms = node.map_or(0, |(slot, _, node)| node.time(self.mono_time(slot)).0);
+        snapshot.view.wall_ahead_s = 0;
         for report in &mut snapshot.view.gateways {
-            set_times_since_start(report, start_ms);
+            set_times_since_start(report, time_ms.saturating_sub(snapshot.t_ms));
         }
         Some(snapshot)
     }
@@ -193,9 +198,9 @@ impl World {
     }
 }
 
-/// Converts a report's wall clock times to times since the start of the run.
+/// Converts a report's mesh times to times since `start_ms`, the mesh time at the start of the run.
 fn set_times_since_start(report: &mut GatewayReport, start_ms: u64) {
-    let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(EPOCH_MS + start_ms));
+    let since_start = |ms: Option<u64>| ms.map(|ms| ms.saturating_sub(start_ms));
     for worker in report.workers.rows_mut() {
         worker.watermark_ms = since_start(worker.watermark_ms);
         worker.newest_ms = since_start(worker.newest_ms);

@@ -51,6 +51,7 @@ impl World {
             };
         let before = StateBeforeInput::capture(node);
         let retained_before = node.retained_bytes();
+        slot.latest_time = slot.latest_time.max(node.time(mono));
 
         node.handle(mono, wall, input);
         self.outcome.core_events += 1;
@@ -101,7 +102,7 @@ impl World {
             return;
         };
 
-        let due_us = (slot.mono_zero_us + deadline.us).max(self.now_us + 1);
+        let due_us = slot.due_us(deadline).max(self.now_us + 1);
         if slot.timer_us.is_none_or(|timer_us| timer_us > due_us) {
             slot.timer_us = Some(due_us);
             self.schedule_at(due_us, Event::Timer { node: slot_index });
@@ -153,8 +154,8 @@ impl World {
                     worker,
                     hashes,
                 } => self.receive_pending(slot_index, (replica_id, worker), hashes),
-                // Registers only matter to the router, which received this output above.
-                Output::Register { .. } => {}
+                // These only matter to the router, which received them above.
+                Output::Register { .. } | Output::Time(_) => {}
                 Output::MeshEvent(event) => {
                     if let MeshEvent::Malformed { peer, .. } = event {
                         peer_to_close = Some(peer);
@@ -266,13 +267,13 @@ impl World {
             return;
         }
 
-        self.check_event(slot_index, event);
         self.increment_counter(coverage_counters::for_mesh_event(event));
 
         let Some(node) = &self.slots[slot_index].node else {
             return;
         };
         match event {
+            MeshEvent::TimeAdopted { step_ms } => self.check_time_step(slot_index, *step_ms),
             MeshEvent::TargetsDropped { .. } => self.oracle.dropped_targets(node),
             MeshEvent::RepairDone { .. } => self.mark_repaired(slot_index),
             MeshEvent::VectorCut { .. } => self.oracle.cut_vector(node),

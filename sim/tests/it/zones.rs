@@ -209,6 +209,30 @@ fn prefill_and_decode_stay_together_when_a_zone_loses_one_of_them() {
 }
 
 #[test]
+fn a_zone_without_decode_workers_does_not_stop_spillover_to_the_others() {
+    let text = "gateways = 3
+        workers = 10
+        seeds = 1
+        warmup = '10s'
+        duration = '40s'
+        slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }
+        zone = [{ name = 'us' }, { name = 'eu' }, { name = 'asia' }]
+        group = [
+            { name = 'us-prefill', zone = 'us', role = 'prefill', workers = 1 },
+            { name = 'us-decode', zone = 'us', role = 'decode', workers = 2 },
+            { name = 'eu-prefill', zone = 'eu', role = 'prefill', workers = 3 },
+            { name = 'eu-decode', zone = 'eu', role = 'decode', workers = 2 },
+            { name = 'asia-prefill', zone = 'asia', role = 'prefill', workers = 1 },
+            { name = 'asia-decode', zone = 'asia', role = 'decode', workers = 1 },
+        ]
+        workload = { zone = 'us', kind = 'agents', sessions = '12/s', session_ids = false }
+        fault = [{ kill = 'asia-decode', at = '11s', for = '38s' }]
+        expect = { goodput = '>= 95%' }";
+
+    results(&parse(text, &["compare=covey", "admission_control=true"]));
+}
+
+#[test]
 fn a_zone_at_its_peak_uses_the_others_only_if_it_lists_them() {
     let load = ("sessions", ["1.4/s"; 3]);
     let shared = small("offset-peaks.toml", load, &["duration=4m", "expect={}"]);

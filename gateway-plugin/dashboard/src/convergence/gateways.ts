@@ -38,7 +38,7 @@ const COLUMNS: Column[] = [
     explains: [],
   },
   { label: 'Sends', text: (gateway) => byteRate(gateway.sent_bytes_per_s), explains: [] },
-  { label: 'Clock', text: describeClock, explains: ['wrong_clock'] },
+  { label: 'Clock', text: describeClock, explains: [] },
 ];
 
 export class Gateways extends Panel {
@@ -273,6 +273,6 @@ function describeClock({ condition, clock_ahead_ms }: GatewayHealth): string {
   if (clock_ahead_ms === null || isOutdated) return '–';
 
   // Small offsets are within the measurement error, and would only distract.
-  const isNegligible = condition !== 'wrong_clock' && Math.abs(clock_ahead_ms) < OFFSET_SHOWN_MS;
+  const isNegligible = Math.abs(clock_ahead_ms) < OFFSET_SHOWN_MS;
   return isNegligible ? 'OK' : `${duration(Math.abs(clock_ahead_ms))} ${clock_ahead_ms > 0 ? 'fast' : 'slow'}`;
 }

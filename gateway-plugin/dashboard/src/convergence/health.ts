@@ -6,7 +6,6 @@ export const CONDITIONS = {
   differs: { label: 'Index differs', word: 'diverged', icon: 'diverged' },
   isolated: { label: 'Isolated', word: 'partitioned', icon: 'partitioned' },
   unreachable: { label: 'Unreachable', word: 'partitioned', icon: 'partitioned' },
-  wrong_clock: { label: 'Wrong clock', word: 'degraded', icon: 'slow' },
   syncing: { label: 'Copying the index', word: 'converging', icon: 'converging' },
   lagging: { label: 'Lagging', word: 'converging', icon: 'converging' },
   link_down: { label: 'Link down', word: 'partitioned', icon: 'warning' },

@@ -130,11 +130,7 @@ async fn escape_sequences_of_a_server_do_not_reach_the_terminal() {
         );
     }
     let mut report = MeshReport::default();
-    (
-        report.status.name,
-        report.status.replica_id,
-        report.status.clock,
-    ) = (evil.clone(), "1".into(), evil.clone());
+    (report.status.name, report.status.replica_id) = (evil.clone(), "1".into());
     let report = serde_json::to_value(report).expect("JSON");
     let mut state = page('a', &evil, 1);
     state["name"] = evil.clone().into();

@@ -12,6 +12,7 @@ mod binary;
 mod captures;
 mod causes;
 mod client_view;
+mod clocks;
 mod commit_point;
 mod dashboard;
 mod decisions;

@@ -309,3 +309,57 @@ async fn transfer_parameters_of_a_client_do_not_replace_those_of_the_gateway() {
     );
     assert_eq!(params(&prefill)["remote_host"], Value::Null);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_whose_prefill_or_decode_fails_in_another_zone_is_retried_at_home() {
+    let answer = |_: &Recorded| vec![chat_json("hi")];
+    let broken = |_: &Recorded| vec![reply("500 Internal Server Error", "text/plain", "broken")];
+
+    for broken_role in ["prefill", "decode"] {
+        let workers = [
+            prefiller().await,
+            FakeWorker::start(answer).await,
+            prefiller().await,
+            prefiller().await,
+            FakeWorker::start(answer).await,
+            FakeWorker::start(answer).await,
+        ];
+        let roles = [
+            "prefill", "decode", "prefill", "prefill", "decode", "decode",
+        ];
+        let mut settings = "zone = 'eu'\nw0.slots = 1\n".to_owned();
+        for (index, worker) in workers.iter().enumerate() {
+            let zone = if index < 2 { "eu" } else { "us" };
+            settings += &format!("w{index}.zone = '{zone}'\n");
+            if zone == "us" && roles[index] == broken_role {
+                worker.set_script(broken);
+            }
+        }
+        let gateway = start(&workers.each_ref(), &roles, &[&settings]).await;
+
+        // The local prefill worker holds a request, so the next one spills over.
+        let prefilled = format!(r#"{{"choices": [], "kv_transfer_params": {PARAMS}}}"#);
+        workers[0].set_script(move |_| {
+            vec![Step::Await, reply("200 OK", "application/json", &prefilled)]
+        });
+        let send = |letter: &str| {
+            let body = chat_body(&letter.repeat(4_000), false);
+            tokio::spawn(response_of(gateway.post(CHAT).json(&body)))
+        };
+        let received = |range: std::ops::Range<usize>| -> usize {
+            let workers = workers[range].iter();
+            workers.map(|worker| worker.state().requests.len()).sum()
+        };
+        let held = send("a");
+        until("the first prefill", || received(0..1) == 1).await;
+        let spilled = send("b");
+        until("a prefill abroad", || received(2..4) > 0).await;
+        workers[0].release(2);
+
+        for request in [held, spilled] {
+            let response = request.await.unwrap();
+            assert_eq!(response.status(), 200, "{broken_role}");
+            assert_eq!(header(&response, "x-covey-worker"), "w1");
+        }
+    }
+}

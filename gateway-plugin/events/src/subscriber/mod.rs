@@ -432,7 +432,10 @@ impl Subscriber {
             self.bootstrap(now);
             return;
         };
-        if incarnation <= *current {
+
+        // Once the mesh has dropped a removed worker's tombstone, the worker's incarnations count from 1 again (R5).
+        let has_returned = current.is_removed() && !incarnation.is_removed();
+        if incarnation <= *current && !has_returned {
             return;
         }
 

@@ -390,6 +390,22 @@ fn batch(seq: u64) -> Input {
     }))
 }
 
+#[test]
+fn a_worker_that_returns_after_its_tombstone_was_dropped_is_read_again() {
+    let mut subscriber = begun(true);
+    let now = MonoTime::from_ms(2);
+    let boot_id = BootId::new("boot-1").expect("a boot ID");
+    let first = Incarnation::unknown().next(boot_id);
+    subscriber.handle(now, Input::Incarnation(first.next(BootId::removed())));
+    outputs(&mut subscriber);
+
+    subscriber.handle(now, Input::Incarnation(first));
+    subscriber.handle(now, Input::Connected);
+
+    let is_request = |output: &Output| matches!(output, Output::RequestReplay { .. });
+    assert!(outputs(&mut subscriber).iter().any(is_request));
+}
+
 /// Hazard: the engine restarts before a probe notices, and replicas mix the ops of both processes.
 #[test]
 fn only_subscribers_of_the_same_engine_process_share_a_generation() {

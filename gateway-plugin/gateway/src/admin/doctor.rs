@@ -10,7 +10,8 @@ use axum::Json;
 use axum::extract::State;
 use covey::ANY_MODEL;
 use covey_router::workers::{ModelCard, Models};
-use covey_status::{Incident, PoolDetails, SelfCheckView, WorkerDetails};
+use covey_status::text::duration;
+use covey_status::{GatewayView, Incident, PoolDetails, SelfCheckView, WorkerDetails};
 use serde::{Deserialize, Serialize};
 
 use super::Assessment;
@@ -19,6 +20,9 @@ use crate::config::Config;
 use crate::dashboard::History;
 use crate::gateway::Gateway;
 use crate::reload::cache_size_warning;
+
+/// A wall clock that is further than this from the median gets a hint.
+const CLOCK_ERROR_MS_MAX: u64 = 1_000;
 
 /// One gateway's diagnostics.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +51,9 @@ pub struct DoctorReport {
 impl DoctorReport {
     /// Gathers the diagnostics from the router and the latest snapshot.
     fn collect(gateway: &Gateway, history: &History) -> Self {
-        let assessment = Assessment::from_snapshot(history.latest().as_deref(), unix_ms());
+        let snapshot = history.latest();
+        let assessment = Assessment::from_snapshot(snapshot.as_deref(), unix_ms());
+        let gateways = snapshot.iter().flat_map(|snapshot| &snapshot.gateways);
         let router = gateway.router();
         let config = gateway.config();
         let fleet = router.fleet_snapshot();
@@ -77,6 +83,7 @@ impl DoctorReport {
                 .models
                 .into_iter()
                 .filter_map(|model| model.surplus_hits_hint)
+                .chain(gateways.filter_map(wrong_clock_hint))
                 .collect(),
             warnings: warnings
                 .into_iter()
@@ -107,6 +114,22 @@ impl DoctorReport {
             || self.checks.iter().any(|check| check.cause.is_some())
             || self.workers.iter().any(WorkerDetails::needs_attention)
     }
+}
+
+/// Describes a gateway whose wall clock is wrong. Routing uses mesh time, so only people are misled.
+fn wrong_clock_hint(gateway: &GatewayView) -> Option<String> {
+    let ahead_ms = gateway.clock_ahead_ms?;
+    if gateway.left || ahead_ms.unsigned_abs() <= CLOCK_ERROR_MS_MAX {
+        return None;
+    }
+
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    Some(format!(
+        "the clock on {} is {} {direction} the other gateways' clocks. Routing is not affected, but its logs and \
+         dashboard show the wrong time; check the machine's time synchronization (NTP)",
+        gateway.name,
+        duration((ahead_ms.unsigned_abs() + 500) / 1_000 * 1_000)
+    ))
 }
 
 /// Returns the models that are mentioned anywhere in the configuration but have no worker, which may indicate a typo.

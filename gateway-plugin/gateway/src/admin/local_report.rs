@@ -221,7 +221,6 @@ fn refusals(gateway: &Gateway) -> Vec<Problem> {
     for (address, cause) in gateway.mesh().refusals() {
         let (subject, detail) = match cause {
             RefusalCause::Secret => ("secret", String::new()),
-            RefusalCause::Clock => ("clock", String::new()),
             RefusalCause::HashKey => ("hash_key", String::new()),
             RefusalCause::Version(theirs) => {
                 let ours = WireVersions::local();

@@ -170,10 +170,7 @@ fn zones(assessment: &Assessment) -> String {
 /// are out of sync, and peers that have left come last.
 fn gateways(report: &MeshReport) -> String {
     let status = &report.status;
-    let local_state = match status.clock.as_str() {
-        "good" | "" => sync_state(status.phase).to_owned(),
-        clock => format!("{}, clock {clock}", sync_state(status.phase)),
-    };
+    let local_state = sync_state(status.phase).to_owned();
     let header = [
         "GATEWAY",
         "ZONE",

@@ -63,18 +63,15 @@ pub(super) fn missing_slo_warning(
         .iter()
         .any(|zone| *zone != own.as_str());
 
-    // Spillover depends on the latency limits, so a target alone does not count.
-    let default_limits = Slo {
-        target: config.slo.target,
-        ..Slo::default()
-    };
-    let has_slo = config.slo != default_limits || !config.slo_by_model.is_empty();
+    // A slow worker is recognized by its time per output token, so other limits do not count.
+    let mut slos = config.slo_by_model.values().chain([&config.slo]);
+    let has_slo = slos.any(|slo| slo.tpot_ms != Slo::default().tpot_ms);
     if !lists_other_zone || has_slo {
         return None;
     }
 
     Some(format!(
-        "no SLO is set, so requests stay in zone {own} even if its workers are slow and other zones are idle; \
+        "no SLO is set for the time per output token, so requests stay in zone {own} even if its workers are slow and other zones are idle; \
          set `ttft` and `tpot` under [slo]"
     ))
 }

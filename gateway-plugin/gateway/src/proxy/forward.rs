@@ -606,6 +606,14 @@ async fn attempt(
         Ok(prefilled) => prefilled,
         Err(Stopped::Rejected(rejection)) => return Err(NotSent::Rejected(rejection)),
         Err(Stopped::Broken) => return Ok((AttemptOutcome::fatal(Fault::Broken), decision)),
+        Err(Stopped::FailedAbroad(failure)) => {
+            let lease = Box::new(lease);
+            let retryable = AttemptOutcome {
+                result: Err(Fault::Broken),
+                failed: Some(FailedAttempt { lease, failure }),
+            };
+            return Ok((retryable, decision));
+        }
     };
     if let Some(prefilled) = &prefilled {
         // Report the prefill worker's cache lookup, because that worker processes the prompt.

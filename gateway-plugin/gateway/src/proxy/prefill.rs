@@ -145,6 +145,8 @@ pub(super) enum Stopped {
     Rejected(Rejection),
     /// A prefill worker failed after it may have started the request, and the router does not allow a retry.
     Broken,
+    /// A prefill worker in another zone failed, so the whole attempt fails in this way and can be retried at home.
+    FailedAbroad(Failure),
 }
 
 impl From<Rejection> for Stopped {
@@ -327,8 +329,11 @@ async fn run_vllm_prefill(
         let response = match result {
             Ok(response) => response,
             Err(failure) if is_invalid_request(failure) => return Ok(None),
-            Err(failure) if dispatch.prefill_failed(failure) => continue,
-            Err(_) => return Err(Stopped::Broken),
+            Err(failure) => match dispatch.prefill_failure_abroad(failure) {
+                Some(failure) => return Err(Stopped::FailedAbroad(failure)),
+                None if dispatch.prefill_failed(failure) => continue,
+                None => return Err(Stopped::Broken),
+            },
         };
 
         let Some(params) = transfer_params(&response, &spec) else {

@@ -4,7 +4,7 @@
 //! measured from the newest routed prompt in the keyspace, so no clock is needed.
 
 use covey_crdt::change::AgeProfile;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 
 /// The initial value of τ, in milliseconds.
 const TAU_MS_PRIOR: f64 = 60_000.0;
@@ -25,7 +25,7 @@ const MEMORY_MS: f64 = 600_000.0;
 /// touched.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReuseAges {
-    newest: WallMs,
+    newest: MeshMs,
     ages_ms: f64,
     squared_ages: f64,
     tau_ms: f64,
@@ -33,7 +33,7 @@ pub(crate) struct ReuseAges {
 
 impl ReuseAges {
     pub(super) const NONE: Self = Self {
-        newest: WallMs(0),
+        newest: MeshMs(0),
         ages_ms: 0.0,
         squared_ages: 0.0,
         tau_ms: TAU_MS_PRIOR,
@@ -45,7 +45,7 @@ impl ReuseAges {
 
         // This approximates `exp(−elapsed / MEMORY_MS)` for the usual short intervals.
         let decay = MEMORY_MS / (MEMORY_MS + elapsed_ms as f64);
-        self.newest = self.newest.max(WallMs(profile.newest_ms));
+        self.newest = self.newest.max(MeshMs(profile.newest_ms));
         self.ages_ms = self.ages_ms * decay + profile.reuses.ages_ms as f64;
         self.squared_ages = self.squared_ages * decay + profile.reuses.squared_ages as f64;
 
@@ -54,7 +54,7 @@ impl ReuseAges {
     }
 
     /// Estimates the probability that a block will be used again, given when it was last used.
-    pub(crate) fn probability(&self, used_at: WallMs) -> f64 {
+    pub(crate) fn probability(&self, used_at: MeshMs) -> f64 {
         let age_ms = (self.newest.0 - used_at.0) as f64;
         (-age_ms / self.tau_ms).exp()
     }

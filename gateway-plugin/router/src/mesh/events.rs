@@ -6,9 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_mesh::class::Class;
-use covey_mesh::mesh_event::{
-    AbortReason, ClockState, DropReason, MeshEvent, RepairCost, RepairReason,
-};
+use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEvent, RepairCost, RepairReason};
 pub use covey_mesh::summary::DELAY_BOUNDS_MS;
 use strum::{VariantArray, VariantNames};
 
@@ -49,7 +47,7 @@ enum Kind {
     Joined,
     Clean,
     Dirty,
-    Clock,
+    TimeAdopted,
     BootIdFlaps,
     RemovedAgain,
     FeedOpsDropped,
@@ -68,7 +66,6 @@ impl Kind {
             Self::Dropped => DropReason::VARIANTS,
             Self::RepairStarted => RepairReason::VARIANTS,
             Self::RepairAborted => AbortReason::VARIANTS,
-            Self::Clock => ClockState::VARIANTS,
             _ => &[""],
         }
     }
@@ -158,7 +155,7 @@ impl MeshEventCounters {
             MeshEvent::RepairAborted { reason, .. } => {
                 self.add_with_reason(Kind::RepairAborted, *reason as usize, 1)
             }
-            MeshEvent::Clock { state, .. } => self.add_with_reason(Kind::Clock, *state as usize, 1),
+            MeshEvent::TimeAdopted { .. } => self.add(Kind::TimeAdopted, 1),
             MeshEvent::OtherCluster { .. } => self.add(Kind::OtherCluster, 1),
             MeshEvent::RefusedBy { .. } => self.add(Kind::RefusedBy, 1),
             MeshEvent::SameName { .. } => self.add(Kind::SameName, 1),
@@ -248,7 +245,6 @@ mod tests {
             RepairReason::Periodic,
         ];
         let drops = [
-            DropReason::Clock,
             DropReason::Incarnation,
             DropReason::Limit,
             DropReason::UnknownWorker,
@@ -325,8 +321,7 @@ mod tests {
         all.extend(aborts.map(|reason| MeshEvent::RepairAborted { donor, reason }));
         all.extend(repairs.map(|reason| MeshEvent::RepairStarted { donor, reason }));
         all.extend(drops.map(|reason| MeshEvent::Dropped { reason }));
-        let clock_states = [ClockState::Good, ClockState::Ahead, ClockState::Behind];
-        all.extend(clock_states.map(|state| MeshEvent::Clock { state, ahead_ms: 0 }));
+        all.push(MeshEvent::TimeAdopted { step_ms: 0 });
         all.extend(Class::ALL.map(|class| MeshEvent::Sent { class, bytes: 10 }));
         all
     }
@@ -351,7 +346,7 @@ mod tests {
         assert_eq!(snapshot.get("repair_reply_bytes", ""), 40);
         assert_eq!(snapshot.get("sent_bytes", "push"), 10);
         assert_eq!(snapshot.get("duplicate_ops", ""), 2);
-        assert_eq!(snapshot.get("clock", "ahead"), 1);
+        assert_eq!(snapshot.get("time_adopted", ""), 1);
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl MeshLink {
     }
 
     /// Returns whether the mesh thread has not run for [`VIEW_AGE_MAX`], or the replica is not complete. Requests are
-    /// then routed by load.
+    /// then routed by load and by their fallback worker.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         self.is_joining() || !self.view.is_complete() || self.is_stalled()

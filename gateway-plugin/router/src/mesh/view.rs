@@ -1,15 +1,14 @@
 //! [`View`] tells request threads whether the index is complete, and how much of the mesh this gateway can reach.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 use covey_mesh::limits::GONE_MS;
-use covey_mesh::mesh_event::ClockState;
 use covey_mesh::status::Status;
 
-use crate::clock::{Clock, Instant};
+use crate::clock::Clock;
 use crate::workers::Drain;
 
 /// The index is stale if the mesh thread has not run for this long.
@@ -21,13 +20,10 @@ pub struct View {
     /// Whether the replica has been in sync with its peers at least once since the node started, or has
     /// copied all that it could before it lost them.
     clean_once: AtomicBool,
-    is_clock_off: AtomicBool,
     /// The fraction of peers that are unreachable, stored as `f64` bits.
     unreachable_share: AtomicU64,
-    /// The Unix time at which the last known grace period of a draining worker ends.
+    /// The mesh time at which the last known grace period of a draining worker ends.
     grace_until_ms: AtomicU64,
-    /// What must be added to the router's monotonic clock to get the time of the mesh's timestamps.
-    timestamp_offset_ms: AtomicI64,
     /// The number of other gateways.
     others: AtomicU32,
 }
@@ -36,40 +32,11 @@ impl View {
     /// Records the start of a node with an empty replica.
     pub(crate) fn started(&self) {
         self.clean_once.store(false, Ordering::Release);
-        self.set_clock(ClockState::Good);
-        self.forget_timestamps();
     }
 
     /// Records that the replica is in sync with its peers, which makes the view complete.
     pub(crate) fn cleaned(&self) {
         self.clean_once.store(true, Ordering::Release);
-    }
-
-    /// Sets the state of the gateway's clock.
-    pub(crate) fn set_clock(&self, state: ClockState) {
-        self.is_clock_off
-            .store(state != ClockState::Good, Ordering::Release);
-    }
-
-    /// Learns the mesh's time from a placement's timestamp. The largest offset is kept, because it comes from the
-    /// placement that arrived with the least delay.
-    pub(crate) fn record_timestamp(&self, timestamp: WallMs, now: Instant) {
-        let offset_ms = timestamp.0 as i64 - (now - Instant::ZERO).as_millis() as i64;
-        self.timestamp_offset_ms
-            .fetch_max(offset_ms, Ordering::Relaxed);
-    }
-
-    /// Forgets the mesh's time, because the wall clock may have stepped back.
-    pub(crate) fn forget_timestamps(&self) {
-        self.timestamp_offset_ms.store(i64::MIN, Ordering::Relaxed);
-    }
-
-    /// Returns the timestamp that a placement would get now, even if this gateway's wall clock is wrong. Returns `None`
-    /// if the node has seen no placement since it started or changed its replica ID.
-    pub(crate) fn timestamp(&self, now: Instant) -> Option<WallMs> {
-        let uptime_ms = (now - Instant::ZERO).as_millis() as u64;
-        let offset_ms = self.timestamp_offset_ms.load(Ordering::Relaxed);
-        uptime_ms.checked_add_signed(offset_ms).map(WallMs)
     }
 
     /// Notes when a draining worker's grace period ends, for [`Self::may_have_grace`].
@@ -82,7 +49,7 @@ impl View {
     /// Returns whether any draining worker may be in its grace period. If not, routing can skip the search for one.
     pub(crate) fn may_have_grace(&self, clock: &Clock) -> bool {
         let until_ms = self.grace_until_ms.load(Ordering::Relaxed);
-        until_ms > 0 && clock.wall() < WallMs(until_ms)
+        until_ms > 0 && clock.mesh_time() < MeshMs(until_ms)
     }
 
     /// Sets the number of gateways, this one included.
@@ -119,12 +86,6 @@ impl View {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.clean_once.load(Ordering::Acquire)
-    }
-
-    /// Returns whether this gateway's wall clock disagrees with the rest of the mesh.
-    #[must_use]
-    pub fn is_clock_off(&self) -> bool {
-        self.is_clock_off.load(Ordering::Acquire)
     }
 }
 

@@ -522,8 +522,13 @@ impl Dispatch {
                 return Stall::Wait;
             };
 
+            let is_stalled_abroad = self
+                .current
+                .as_ref()
+                .is_some_and(|stalled| stalled.is_remote());
             let submission = Submission {
                 tried: excluded,
+                has_failed_abroad: is_stalled_abroad || self.has_failed_abroad(),
                 ..self.submission(false, self.dispatcher.clock.now())
             };
             let scheduler = self.dispatcher.schedulers.get(model.pool());
@@ -667,6 +672,17 @@ impl Dispatch {
         Ok(Some(lease))
     }
 
+    /// Returns whether a prefill `failure` should end the whole attempt, because it happened in another zone and the retry
+    /// belongs in this one. If so, pass the result to [`Self::retry`] instead of calling [`Self::prefill_failed`].
+    #[must_use]
+    pub fn prefill_failure_abroad(&self, failure: Failure) -> Option<Failure> {
+        let is_abroad = self.current.as_ref()?.is_remote();
+        (is_abroad && !self.replacement.is_some()).then_some(Failure::Transfer {
+            is_prefill_at_fault: true,
+            may_have_started: failure.may_have_started(),
+        })
+    }
+
     /// Records that the worker from [`Self::prefill`] has failed before the decode worker got the request. Returns
     /// whether the request can continue, with another prefill worker or without one.
     pub fn prefill_failed(&mut self, failure: Failure) -> bool {
@@ -738,8 +754,16 @@ impl Dispatch {
             number: self.retries.attempts(),
             waited: self.waited,
             waited_for: self.waited_for,
+            has_failed_abroad: self.has_failed_abroad(),
             ..self.retries.next()
         }
+    }
+
+    /// Returns whether a worker of any role in another zone has failed the request.
+    fn has_failed_abroad(&self) -> bool {
+        let fleet = self.dispatcher.fleet.peek();
+        let failed = [self.retries.next().tried, self.prefill.failed()].concat();
+        fleet.resolve(&failed).any(|worker| worker.is_remote())
     }
 
     fn prefill_attempt(&self) -> Attempt<'_> {
@@ -864,6 +888,7 @@ impl Dispatch {
             only: self.available_holder(),
             tried: next.tried.to_vec(),
             tried_prefill: wants_prefill.then(|| self.prefill.failed().to_vec()),
+            has_failed_abroad: self.has_failed_abroad(),
             context_tokens_min: next.context_tokens_min,
             waited: self.waited,
             waited_for: self.waited_for,

@@ -30,8 +30,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    /// Reads the clock again, to get the Unix time as well.
-    pub(super) fn now_with_wall(&self) -> Now {
+    /// Reads the clock again, to get the mesh time as well.
+    pub(super) fn now_with_mesh_time(&self) -> Now {
         Now::from_clock(&self.environment.clock)
     }
 

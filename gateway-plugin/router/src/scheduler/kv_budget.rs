@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use covey_crdt::change::AgeProfile;
 use covey_crdt::mutant;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 use covey_mesh::input::Load;
 
 use super::context::Context;
@@ -37,8 +37,8 @@ pub(super) struct KvBudget<'a> {
 /// What the budget is computed from.
 #[derive(Clone, Copy)]
 enum Basis {
-    /// The placements and reservations of all gateways. `timestamp` is the time on the placements' clock.
-    Mesh { timestamp: WallMs },
+    /// The placements and reservations of all gateways. `timestamp` is the current mesh time.
+    Mesh { timestamp: MeshMs },
     /// Only this gateway's reservations, against this share of each cache, because the mesh cannot be relied on.
     OwnShare(f64),
 }
@@ -76,7 +76,7 @@ impl<'a> KvBudget<'a> {
             Basis::OwnShare((1.0 - external_share).max(PARTITION_SHARE_MIN) / gateways)
         } else {
             Basis::Mesh {
-                timestamp: view.timestamp(context.now)?,
+                timestamp: context.environment.clock.mesh_time_at(context.now),
             }
         };
         Some(Self {
@@ -198,7 +198,7 @@ impl<'a> KvBudget<'a> {
     }
 
     /// Returns the tokens that were placed at a worker during the last `period`.
-    fn placed_tokens(&self, worker: &Worker, timestamp: WallMs, period: Duration) -> f64 {
+    fn placed_tokens(&self, worker: &Worker, timestamp: MeshMs, period: Duration) -> f64 {
         let density = &self.context.pool.state.density;
         let profiles = self.context.index.profiles(worker.no());
 
@@ -269,7 +269,7 @@ pub(super) fn refill_time_us(context: &Context<'_>) -> Option<f64> {
 
 /// Returns the number of blocks that were used in the last `period`. The profile divides the blocks into equal slices
 /// by age and records the time at the middle of each, so this interpolates between two slices.
-fn blocks_used_in(profile: &AgeProfile, now: WallMs, period: Duration) -> f64 {
+fn blocks_used_in(profile: &AgeProfile, now: MeshMs, period: Duration) -> f64 {
     let since_ms = now.0.saturating_sub(period.as_millis() as u64);
     let older_slices = profile
         .used_ms

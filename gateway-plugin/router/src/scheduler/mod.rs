@@ -173,7 +173,7 @@ impl Scheduler {
             self.queue.limit_credit(
                 request.tenant,
                 |id| context.usage(id),
-                context.now_with_wall(),
+                context.now_with_mesh_time(),
             );
         }
 
@@ -392,8 +392,10 @@ impl Scheduler {
 
             // Update the order only after the round, so that the peers learn of it before the next one.
             if self.is_multi_tenant {
-                self.queue
-                    .update_virtual_times(|tenant| context.usage(tenant), context.now_with_wall());
+                self.queue.update_virtual_times(
+                    |tenant| context.usage(tenant),
+                    context.now_with_mesh_time(),
+                );
             }
         }
         self.publish_head(context);
@@ -532,7 +534,7 @@ impl Scheduler {
                     tenant,
                     request.priority,
                     |id| context.usage(id),
-                    context.now_with_wall(),
+                    context.now_with_mesh_time(),
                 ));
 
         if is_first {
@@ -591,7 +593,7 @@ impl Scheduler {
             head_start: head_start.max(submission.waited),
             fingerprint: fingerprint(request),
         };
-        let ticket = self.queue.push(new, context.now_with_wall());
+        let ticket = self.queue.push(new, context.now_with_mesh_time());
         submission.place.since = Some(ticket.since);
         debug!(
             parent: &submission.span,
@@ -722,7 +724,7 @@ impl Scheduler {
         self.queue.read_peers(
             registers.unwrap_or(&BTreeMap::new()),
             &mut self.admission.horizon,
-            context.now_with_wall(),
+            context.now_with_mesh_time(),
         );
     }
 
@@ -939,7 +941,7 @@ impl Scheduler {
         let topic = Topic::Queue(context.pool.id);
         match self
             .queue
-            .publish(tickets, workers, estimates, context.now_with_wall())
+            .publish(tickets, workers, estimates, context.now_with_mesh_time())
         {
             Publication::Unchanged => {}
             Publication::Replace(register) => {

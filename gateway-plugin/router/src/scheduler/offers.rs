@@ -91,7 +91,7 @@ impl Requests for Offers<'_> {
     fn is_starving(&self, ticket: &Ticket) -> bool {
         let context = self.context;
         let entry = &self.entries[&ticket.id];
-        let age = self.queue.age(ticket, context.now_with_wall());
+        let age = self.queue.age(ticket, context.now_with_mesh_time());
 
         // With a short queue timeout, no single request gets old, however long the queue stands still.
         let standstill = self.queue.standstill(context.now);

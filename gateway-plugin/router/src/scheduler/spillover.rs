@@ -20,7 +20,7 @@ use super::horizon::ReuseHorizon;
 use super::kv_budget::KvBudget;
 use super::queue::Ticket;
 use crate::config::Role;
-use crate::scoring::{Scored, Selection, Workers as _, has_failed_abroad, rotated};
+use crate::scoring::{Scored, Selection, Workers as _, rotated};
 use crate::slo::Slo;
 use crate::workers::Worker;
 
@@ -116,7 +116,7 @@ impl<'a> Spillover<'a> {
         let is_eligible = entry.worker_filter(context);
         let prefers_local = self.prefers_local(entry, &is_eligible);
         let holder = entry.hold.holder.and_then(|no| context.fleet.worker(no));
-        let stays_home = has_failed_abroad(context.fleet, entry.attempt(context.now).tried);
+        let stays_home = entry.submission.has_failed_abroad;
         let mut local = context.workers().filter(|worker| !worker.is_remote());
         let awaits_slow_start = prefers_local
             && local.any(|worker| is_eligible(worker) && self.is_in_slow_start(worker));

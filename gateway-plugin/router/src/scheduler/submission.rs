@@ -26,6 +26,8 @@ pub(crate) struct Submission {
     pub(crate) tried: Vec<WorkerNo>,
     /// The prefill workers that have failed it, or `None` if it needs no separate prefill.
     pub(crate) tried_prefill: Option<Vec<WorkerNo>>,
+    /// Whether any of those workers is in another zone.
+    pub(crate) has_failed_abroad: bool,
     /// The shortest context that has not rejected the request, in tokens.
     pub(crate) context_tokens_min: u64,
 
@@ -78,6 +80,7 @@ impl Submission {
             zone: ZoneId::default(),
             only: self.only,
             tried: &self.tried,
+            has_failed_abroad: self.has_failed_abroad,
             context_tokens_min: self.context_tokens_min,
             waited: self.waited,
             waited_for: self.waited_for,

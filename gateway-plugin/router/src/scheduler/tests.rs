@@ -81,6 +81,7 @@ impl Rig {
             only: None,
             tried: Vec::new(),
             tried_prefill: None,
+            has_failed_abroad: false,
             context_tokens_min: 0,
             waited: Duration::ZERO,
             waited_for: None,

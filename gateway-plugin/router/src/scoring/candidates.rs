@@ -35,6 +35,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) zone: ZoneId,
     pub(crate) only: Option<WorkerNo>,
     pub(crate) tried: &'a [WorkerNo],
+    /// Whether a worker of any role in another zone has failed the request, so that it must stay in this one.
+    pub(crate) has_failed_abroad: bool,
     /// Shortest context that has not rejected the request.
     pub(crate) context_tokens_min: u64,
     pub(crate) waited: Duration,
@@ -183,8 +185,7 @@ impl<'a> Candidates<'a> {
                     // A last resort cannot be waited for, so any zone's free slot will do.
                     self.prefers_local =
                         !self.model.remote.is_empty() && !self.is_in_panic() && self.any_local();
-                    self.needs.stays_home =
-                        self.prefers_local && has_failed_abroad(self.fleet, attempt.tried);
+                    self.needs.stays_home = self.prefers_local && attempt.has_failed_abroad;
                     return Ok(self);
                 }
             }
@@ -226,11 +227,6 @@ impl<'a> Candidates<'a> {
             score: scored.score,
         }
     }
-}
-
-/// Returns whether one of the workers that a request has `tried` is in another zone.
-pub(crate) fn has_failed_abroad(fleet: &FleetSnapshot, tried: &[WorkerNo]) -> bool {
-    fleet.resolve(tried).any(|worker| worker.is_remote())
 }
 
 impl Workers for Candidates<'_> {

@@ -220,8 +220,6 @@ pub enum Outcome {
     TooShort,
     /// The index is stale, because the mesh thread is stalled or the replica has not been in sync yet.
     Stale,
-    /// The clock of this gateway is wrong. Coverage was used as last received.
-    Clock,
     /// The session selected the worker.
     Sticky,
     /// Coverage is ignored, because of the policy or the routing mode.
@@ -231,10 +229,7 @@ pub enum Outcome {
 impl Outcome {
     /// Returns whether the decision was based on a coverage lookup.
     pub(crate) const fn is_of_lookup(self) -> bool {
-        matches!(
-            self,
-            Self::Hit | Self::Miss | Self::None | Self::Unscorable | Self::Clock
-        )
+        matches!(self, Self::Hit | Self::Miss | Self::None | Self::Unscorable)
     }
 
     /// Returns the outcome's name in snake case.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use covey_crdt::change::AgeProfile;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 
 use crate::index::IndexSnapshot;
 use crate::workers::WorkerNo;
@@ -49,7 +49,7 @@ pub fn eviction_cost(
     // The age profile divides the cache into equal slices, each with the time of its last use.
     let slice_tokens = f64::from(profile.blocks) * block_tokens / AgeProfile::SLICES as f64;
     let mut cost = 0.0;
-    for (slice, used_at) in (1..).zip(profile.used_ms.map(WallMs)) {
+    for (slice, used_at) in (1..).zip(profile.used_ms.map(MeshMs)) {
         if position >= end {
             return cost;
         }

@@ -20,7 +20,7 @@ mod scorer;
 mod selection;
 mod sources;
 
-pub(crate) use self::candidates::{Attempt, Candidates, Moment, has_exact_feed, has_failed_abroad};
+pub(crate) use self::candidates::{Attempt, Candidates, Moment, has_exact_feed};
 pub use self::decision::{
     Candidate, Decision, Outcome, Prediction, Reason, ScoreTerms, Shadow, Wait,
 };

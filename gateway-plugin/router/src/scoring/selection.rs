@@ -165,7 +165,11 @@ impl<'a> Selection<'a> {
             },
         };
         selection.query.is_follow_up = selection.is_follow_up();
-        if scorer.link.view().is_partitioned() {
+
+        // Without a usable replica, even this gateway's own earlier requests are unknown.
+        if matches!(selection.looked_up, Err(Outcome::Stale)) {
+            selection.query.fallback = selection.fallback(1.0);
+        } else if scorer.link.view().is_partitioned() {
             selection.query.fallback = selection.fallback(pool.state.averages.external_share());
         }
         selection
@@ -492,7 +496,6 @@ fn outcome(
             return Outcome::Sticky;
         }
         Err(outcome) => return *outcome,
-        Ok(_) if scorer.link.view().is_clock_off() => return Outcome::Clock,
         Ok(lookups) => lookups,
     };
 

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn additional_requests_of_workers_count_until_the_report_expires() {
     let (router, now_us) = on_a_clock(config(&["a", "b"]));
-    let mut host = router.mesh_host(ReplicaId(1), None);
+    let mut host = synced_host(&router);
     let (a, b) = (worker(&router, "a"), worker(&router, "b"));
     let first = route(&router, &long_prompt(1));
     let (busy, other) = if first.worker().no() == a.no() {

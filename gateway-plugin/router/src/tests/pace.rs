@@ -41,6 +41,7 @@ fn arrived(router: &Arc<Router>, now_us: &AtomicU64, prefill_rate: &[u64], count
 #[test]
 fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
     let (router, now_us) = on_a_clock(config(&["a", "b", "c", "d"]));
+    synced_host(&router);
     let share = |prefill_rate: &[u64]| {
         arrived(&router, &now_us, prefill_rate, 2_000);
         let arrived = arrived(&router, &now_us, prefill_rate, 1_000);
@@ -59,6 +60,7 @@ fn a_slow_worker_gets_fewer_requests_until_it_is_fast_again() {
 #[test]
 fn a_slow_worker_that_has_long_been_idle_gets_a_request_again() {
     let (router, now_us) = on_a_clock(config(&["a", "b"]));
+    synced_host(&router);
     let prefill_rate = [400_000, 150_000];
     for _ in 0..40 {
         // Two at a time, so that both workers are measured.
@@ -83,7 +85,7 @@ fn a_slow_worker_that_has_long_been_idle_gets_a_request_again() {
 #[test]
 fn queues_of_other_gateways_become_shorter_with_time() {
     let (router, now_us) = on_a_clock(config(&["a", "b"]));
-    let mut host = router.mesh_host(ReplicaId(1), None);
+    let mut host = synced_host(&router);
     let chosen = || {
         let lease = route(&router, &long_prompt(1));
         (

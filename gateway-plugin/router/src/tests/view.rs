@@ -34,11 +34,6 @@ fn a_stale_view_is_not_used() {
     assert_eq!(outcome(), Outcome::Stale, "the mesh thread stalls");
     *silent.lock().expect("no test panicked") = VIEW_AGE_MAX;
     assert_eq!(outcome(), Outcome::None);
-    rig.host.record_event(&MeshEvent::Clock {
-        state: ClockState::Ahead,
-        ahead_ms: 400,
-    });
-    assert_eq!(outcome(), Outcome::Clock);
     let _next_replica_id = router.mesh_host(ReplicaId(2), None);
     assert_eq!(
         outcome(),
@@ -52,6 +47,23 @@ fn a_stale_view_is_not_used() {
         Outcome::Stale,
         "an old replica ID's word does not count"
     );
+}
+
+#[test]
+fn gateways_without_a_usable_replica_agree_on_the_worker_of_a_conversation() {
+    let workers = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let chosen_workers = |seed| {
+        let clock = Clock::new(|| Instant::ZERO);
+        let router = Router::new(config(&workers), seed, clock).expect("valid settings");
+        let choose = |conversation| {
+            let lease = route(&router, &key(&prompt(conversation)));
+            assert_eq!(lease.decision().outcome, Outcome::Stale);
+            lease.worker().id().clone()
+        };
+        (0..20).map(choose).collect::<Vec<_>>()
+    };
+
+    assert_eq!(chosen_workers(1), chosen_workers(2));
 }
 
 #[test]

@@ -7,27 +7,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::change::WorkerView;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 
 use crate::clock::{Clock, micros};
 
 /// The label of a worker that gets no new requests from any gateway. With a grace period, the label is `drained=END`,
-/// where `END` is a Unix time in milliseconds.
+/// where `END` is a mesh time in milliseconds.
 pub const DRAINED: &str = "drained";
 
 /// An operator's request to stop routing to a worker, with an optional grace period for its conversations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drain {
-    /// The Unix time until which existing conversations can continue at the worker. Each gateway compares it with its
+    /// The mesh time until which existing conversations can continue at the worker. Each gateway compares it with its
     /// own clock, so ending the grace period needs no message.
-    pub(crate) grace_until: Option<WallMs>,
+    pub(crate) grace_until: Option<MeshMs>,
 }
 
 impl Drain {
     /// Creates a drain whose grace period starts now.
     #[must_use]
     pub fn new(grace: Duration, clock: &Clock) -> Self {
-        let until = WallMs(clock.wall().0.saturating_add(micros(grace) / 1_000));
+        let until = MeshMs(clock.mesh_time().0.saturating_add(micros(grace) / 1_000));
         Self {
             grace_until: (!grace.is_zero()).then_some(until),
         }
@@ -47,7 +47,7 @@ impl Drain {
     pub fn from_label(label: &str) -> Option<Self> {
         let grace_until = match label.strip_prefix(DRAINED)? {
             "" => None,
-            rest => rest.strip_prefix('=')?.parse().ok().map(WallMs),
+            rest => rest.strip_prefix('=')?.parse().ok().map(MeshMs),
         };
         Some(Self { grace_until })
     }
@@ -62,6 +62,7 @@ impl Drain {
 
     /// Returns whether conversations can still continue at the worker.
     pub(crate) fn is_in_grace(self, clock: &Clock) -> bool {
-        self.grace_until.is_some_and(|until| clock.wall() < until)
+        self.grace_until
+            .is_some_and(|until| clock.mesh_time() < until)
     }
 }

@@ -92,7 +92,6 @@ fn status() -> Status {
         phase: Phase::Clean,
         digest: Some(DIGEST.to_owned()),
         vector: format!("{:016x}", 7),
-        clock: "good".to_owned(),
         peers: vec![peer("gw-10", 10), peer("gw-9", 9)],
         ..Status::default()
     }

@@ -23,7 +23,6 @@ fn status(peers: Vec<PeerStatus>) -> Status {
         phase: Phase::Clean,
         digest: Some("d".to_owned()),
         vector: "v".to_owned(),
-        clock: "good".to_owned(),
         peers,
         ..Status::default()
     }

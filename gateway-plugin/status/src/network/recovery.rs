@@ -1,7 +1,7 @@
 //! [`RecoveryTimer`] measures how long the replicas need to get back in sync after a fault.
 //!
 //! A *disruption* lasts while any link is down or any gateway is out of sync. Its *recovery* is the final part, in which
-//! all links and clocks work again. The mesh verdict cannot time either, because it is debounced.
+//! all links work again. The mesh verdict cannot time either, because it is debounced.
 
 use serde::{Deserialize, Serialize};
 
@@ -94,10 +94,8 @@ impl RecoveryTimer {
     }
 }
 
-/// Returns whether a wrong clock or a broken link keeps a gateway from catching up.
+/// Returns whether a broken link keeps a gateway from catching up.
 fn has_fault(row: &GatewayView, peers: &[GatewayView]) -> bool {
     let mut links = row.links.iter().zip(peers);
-    row.health.condition == Condition::WrongClock
-        || links
-            .any(|(link, peer)| !peer.left && link.is_some_and(|link| link.works == Some(false)))
+    links.any(|(link, peer)| !peer.left && link.is_some_and(|link| link.works == Some(false)))
 }

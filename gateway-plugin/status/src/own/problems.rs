@@ -39,8 +39,8 @@ impl LocalProblems {
         let now = router.clock().now();
         problems.extend(self.workers.find(router, expects_workers));
 
-        // A placement records that a worker has cached a prompt. Count only those dropped for lack of capacity: clock
-        // skew raises a separate incident, and drops after a worker restart are expected.
+        // A placement records that a worker has cached a prompt. Count only those dropped for lack of capacity,
+        // because drops after a worker restart are expected.
         let lost = router.link().dropped() + router.mesh_events().get("dropped", "limit");
         if self.lost_placements.update(lost, now) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));

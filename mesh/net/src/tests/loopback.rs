@@ -7,14 +7,12 @@ use std::time::{Duration, Instant};
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::keyspace::HashKeyId;
-use covey_crdt::timestamp::WallMs;
 use covey_mesh::class::Class;
 use covey_mesh::node::NodeConfig;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
-use crate::clock::SystemClock;
 use crate::framing::{Hello, length_prefix};
 use crate::identity::{Identity, SERVER_NAME};
 use crate::metrics::{LinkFailure, NetSnapshot};
@@ -53,14 +51,12 @@ fn run(test: impl Future<Output = ()>) {
     runtime.block_on(async { timeout(DEADLINE, test).await.expect("the test ends") });
 }
 
-/// Dials the gateway with a certificate that was issued at `wall`.
-async fn dial(victim: &Mesh, wall: WallMs) -> (Endpoint, Result<Connection, ConnectionError>) {
-    dial_with(victim, wall, WireVersions::local()).await
+async fn dial(victim: &Mesh) -> (Endpoint, Result<Connection, ConnectionError>) {
+    dial_with(victim, WireVersions::local()).await
 }
 
 async fn dial_with(
     victim: &Mesh,
-    wall: WallMs,
     versions: WireVersions,
 ) -> (Endpoint, Result<Connection, ConnectionError>) {
     let secrets = Secrets::new(&SECRET, &[]).expect("derives");
@@ -70,7 +66,7 @@ async fn dial_with(
         versions,
     };
     let platform: Arc<dyn Platform> = Arc::new(System::new());
-    let tls = Tls::new(&secrets, &me, KEY, wall, &platform).expect("configures");
+    let tls = Tls::new(&secrets, &me, KEY, &platform).expect("configures");
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     socket.set_nonblocking(true).expect("sets");
     let socket = socket.open().expect("a socket");
@@ -91,7 +87,7 @@ struct Bad {
 }
 
 async fn linked(victim: &Mesh) -> Bad {
-    let (endpoint, connection) = dial(victim, SystemClock::start().wall()).await;
+    let (endpoint, connection) = dial(victim).await;
     let connection = connection.expect("connects");
     let advertised = endpoint.local_addr().expect("an address");
     let mut control = connection.open_uni().await.expect("opens");
@@ -174,8 +170,7 @@ fn a_link_has_the_highest_common_wire_version_and_other_peers_are_refused_with_t
             (oldest - 2, oldest - 1, None),
         ] {
             let (victim, theirs) = (victim(), WireVersions { min, max });
-            let (_endpoint, connection) =
-                dial_with(&victim, SystemClock::start().wall(), theirs).await;
+            let (_endpoint, connection) = dial_with(&victim, theirs).await;
             let connection = connection.expect("connects");
             let data = connection.handshake_data().expect("a handshake");
             let data = data.downcast::<HandshakeData>().expect("of rustls");
@@ -211,7 +206,7 @@ fn a_second_stream_of_a_class_or_one_without_class_closes_the_link() {
 fn a_hello_with_another_replica_id_is_refused() {
     run(async {
         let victim = victim();
-        let (endpoint, connection) = dial(&victim, SystemClock::start().wall()).await;
+        let (endpoint, connection) = dial(&victim).await;
         let connection = connection.expect("connects");
         let advertised = endpoint.local_addr().expect("an address");
         let hello = Hello {
@@ -235,7 +230,7 @@ fn a_hello_with_another_replica_id_is_refused() {
 fn a_member_without_hello_is_disconnected_after_the_timeout() {
     run(async {
         let victim = victim();
-        let (_endpoint, connection) = dial(&victim, SystemClock::start().wall()).await;
+        let (_endpoint, connection) = dial(&victim).await;
         let error = connection.expect("connects").closed().await;
         assert_eq!(classify_error(&error), LinkFailure::TimedOut, "{error}");
         assert!(victim.metrics().links.is_empty());
@@ -249,39 +244,11 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
 }
 
 #[test]
-fn an_expired_certificate_is_reported_as_a_clock_problem() {
-    run(async {
-        let now = SystemClock::start().wall().0;
-        for (hours, refused) in [(-26i64, true), (-22, false), (2, true)] {
-            let victim = victim();
-            let wall = WallMs(now.saturating_add_signed(hours * 3_600_000));
-            let (_endpoint, connection) = dial(&victim, wall).await;
-            if !refused {
-                connection.expect("a valid certificate");
-                continue;
-            }
-            // With TLS 1.3, the dialler can be connected before it is refused.
-            let error = match connection {
-                Ok(connection) => connection.closed().await,
-                Err(error) => error,
-            };
-            assert_eq!(classify_error(&error), LinkFailure::Clock, "{error}");
-            reached(&victim, |metrics| {
-                metrics
-                    .handshakes_refused
-                    .contains(&(LinkFailure::Clock, 1))
-            })
-            .await;
-        }
-    });
-}
-
-#[test]
 fn the_newer_of_two_links_of_a_member_is_kept() {
     run(async {
         let victim = victim();
         let first = linked(&victim).await;
-        let (_endpoint, second) = dial(&victim, SystemClock::start().wall()).await;
+        let (_endpoint, second) = dial(&victim).await;
         let second = second.expect("connects");
         let hello = Hello {
             replica_id: REPLICA_ID,

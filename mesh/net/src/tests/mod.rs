@@ -8,6 +8,7 @@
 //! faults stop (I10), and mesh faults never fail a request (I11).
 
 mod catching_up;
+mod clocks;
 mod cloned;
 mod contract;
 mod failing_disk;

@@ -47,7 +47,7 @@ impl Rogue {
             versions: WireVersions::local(),
         };
         let key_id = derive_hash_key(&SECRET).id();
-        let tls = Tls::new(&secrets, &me, key_id, platform.wall(), &platform).expect("configures");
+        let tls = Tls::new(&secrets, &me, key_id, &platform).expect("configures");
 
         let socket = platform
             .bind(own)

@@ -62,7 +62,7 @@ impl Host for TestHost {
                 worker,
                 load,
             } => seen.loads.lock().push((replica_id, worker, load)),
-            Output::Register { .. } => {}
+            Output::Register { .. } | Output::Time(_) => {}
             Output::Pending {
                 replica_id,
                 worker,

@@ -87,7 +87,7 @@ fn sections(node: &Node) -> Vec<Vec<u8>> {
     std::iter::from_fn(|| (!save.is_complete()).then(|| node.save_section(&mut save))?).collect()
 }
 
-fn restore(node: &mut Node, ms: u64, sections: &[Vec<u8>]) -> Result<(), RestoreError> {
+fn restore(node: &mut Node, ms: u64, sections: &[Vec<u8>]) -> Result<(), MalformedSection> {
     let (now, wall, mut restore) = (
         MonoTime::from_ms(ms),
         WallMs(WALL_MS + ms),
@@ -100,7 +100,7 @@ fn restore(node: &mut Node, ms: u64, sections: &[Vec<u8>]) -> Result<(), Restore
 
 // A change of these bytes needs a new version in the file's first line. Upgraded gateways must still read the old one.
 #[test]
-fn the_sections_of_format_1_restore_state_and_vector() {
+fn the_sections_of_format_2_restore_state_and_vector() {
     let (saved, mut restored) = (saved_node(), node(2, false));
     let (sections, mut text) = (sections(&saved), String::new());
     for section in &sections {
@@ -109,7 +109,7 @@ fn the_sections_of_format_1_restore_state_and_vector() {
             .for_each(|byte| write!(text, "{byte:02x}").expect("text"));
         text.push('\n');
     }
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/replica-1.txt");
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/replica-2.txt");
     assert_eq!(text, std::fs::read_to_string(golden).expect("the file"));
     assert_eq!(restore(&mut restored, 0, &sections), Ok(()));
     assert_eq!((sections.len(), restored.phase()), (2, Phase::Clean));
@@ -179,20 +179,26 @@ fn a_long_merge_does_not_use_up_the_time_for_finding_peers() {
 }
 
 #[test]
-fn sections_from_the_future_and_cut_ones_are_refused() {
-    let (mut ahead, mut restored) = (saved_node(), node(2, false));
-    handle(&mut ahead, 600_000, placed("w0", &[7]));
-    let sections = sections(&ahead);
-    assert_eq!(
-        restore(&mut restored, 0, &sections),
-        Err(RestoreError::FutureTimestamp)
-    );
+fn a_restored_node_continues_the_saved_time_even_if_its_clock_went_back() {
+    let mut saved = saved_node();
+    handle(&mut saved, 600_000, placed("w0", &[7]));
+    let sections = sections(&saved);
+
+    for (wall_ms, expected_ms) in [(900_000, 900_000), (0, 600_000)] {
+        let mut restored = node(2, false);
+        assert_eq!(restore(&mut restored, wall_ms, &sections), Ok(()));
+        let time = restored.time(MonoTime::from_ms(wall_ms));
+        assert_eq!(time.0, WALL_MS + expected_ms);
+    }
+}
+
+#[test]
+fn cut_sections_are_refused() {
+    let sections = sections(&saved_node());
+    let mut restored = node(2, false);
     for length in 0..sections[0].len() {
         let cut = [sections[0][..length].to_vec()];
-        assert_eq!(
-            restore(&mut restored, 0, &cut),
-            Err(RestoreError::Malformed)
-        );
+        assert_eq!(restore(&mut restored, 0, &cut), Err(MalformedSection));
     }
     assert_eq!(restored.replica().counts().workers, 0);
 }

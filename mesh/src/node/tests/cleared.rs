@@ -5,7 +5,6 @@ use covey_crdt::keyspace::RESPONSES_MODEL;
 use super::feed_fixtures::{ingest, mesh, op, read, removal, report, with};
 use super::*;
 use crate::events::feed::{FeedHealth, Role};
-use crate::observe::mesh_event::ClockState;
 
 /// A mesh whose worker has reported two blocks.
 fn with_two_blocks(names: &[&str]) -> Net {
@@ -76,20 +75,15 @@ fn a_cleared_cache_removes_the_placements_of_all_keyspaces_except_stored_respons
 }
 
 #[test]
-fn a_cache_that_is_cleared_while_the_publisher_is_silent_removes_earlier_placements_later() {
+fn a_cache_clear_removes_only_earlier_placements_although_the_publishers_wall_clock_is_wrong() {
     let mut net = with_two_blocks(&["a", "b", "c"]);
     let (publisher, other) = (with(&net, Role::Publisher)[0], with(&net, Role::Off)[0]);
     net.place(other, [1, 2, 3]);
     net.offsets_ms[publisher] = 60_000;
-    net.run_until(2_000, |net| {
-        net.nodes[publisher].clock() == ClockState::Ahead
-    });
+    net.run(100);
     (0..2).for_each(|block| remove(&mut net, block));
     net.run(100);
     net.place(other, [4]);
     net.run(1_000);
-    assert_eq!(net.blocks(other), 4);
-    net.offsets_ms[publisher] = 0;
-    net.run(2_000);
     assert_eq!((net.blocks(publisher), net.blocks(other)), (1, 1));
 }

@@ -1,94 +1,246 @@
-//! Hazards of wrong clocks: P11, R8 and the rules (a) to (d).
+//! Mesh time under wrong wall clocks: P11, P18 and R8.
 
 use std::collections::BTreeSet;
 
 use covey_crdt::hash::BlockHash;
 
 use super::*;
-use crate::observe::mesh_event::{AbortReason, ClockState, DropReason};
+use crate::node::Restore;
+use crate::observe::mesh_event::AbortReason;
 
-#[test]
-fn one_slow_gateway_of_three_silences_no_other_p11() {
-    let mut net = Net::mesh(&["a", "b", "c"]);
-    net.offsets_ms[2] = -10_000;
-    net.run(1_000);
-    let clocks: Vec<_> = net.nodes.iter().map(Node::clock).collect();
-    assert_eq!(
-        clocks,
-        [ClockState::Good, ClockState::Good, ClockState::Behind]
-    );
+const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+
+/// Returns how far a node's mesh time is ahead of the true time.
+fn error_ms(net: &Net, nth: usize) -> i64 {
+    net.nodes[nth].time(net.now()).0 as i64 - (EPOCH_MS + net.now_ms) as i64
 }
 
-#[test]
-fn a_fast_gateway_publishes_nothing_until_its_clock_is_corrected_rule_a() {
-    let mut net = Net::mesh(&["a", "b", "c"]);
-    net.probe(0, "t");
-    net.run(100);
-    net.offsets_ms[2] = 10_000;
-    net.place(2, [1]);
-    assert_eq!(
-        net.nodes[2].clock(),
-        ClockState::Ahead,
-        "a step is detected before the next exchange"
-    );
-    assert_eq!(net.seq(2, 2), 0);
-    assert_eq!(
-        net.count(2, |event| matches!(
-            event,
-            MeshEvent::Dropped {
-                reason: DropReason::Clock
-            }
-        )),
-        1
-    );
-    net.offsets_ms[2] = 0;
-    net.place(2, [1]);
-    net.run(100);
-    assert_eq!(net.seq(0, 2), 1);
+/// Returns how often a node has adopted another side's time.
+fn steps(net: &Net, nth: usize) -> usize {
+    net.count(nth, |event| matches!(event, MeshEvent::TimeAdopted { .. }))
 }
 
-#[test]
-fn a_pause_changes_the_clock_state_of_no_gateway() {
-    for (offset_ms, pause_ms, expected) in [
-        (0, 1_000, ClockState::Good),
-        (0, 8_000, ClockState::Good),
-        (400, 1_000, ClockState::Ahead),
-        (-400, 1_000, ClockState::Behind),
-    ] {
-        let mut net = Net::mesh(&["a", "b", "c"]);
-        net.offsets_ms[2] = offset_ms;
-        net.run(1_000);
-        net.mesh_events.iter_mut().for_each(Vec::clear);
-        for nth in 0..3 {
-            net.pause(nth, pause_ms);
-            net.run(1_000);
+/// Adds `count` linked gateways whose wall clocks are `offset_ms` ahead.
+fn add_side(net: &mut Net, count: usize, offset_ms: i64) -> Vec<usize> {
+    let mut side = Vec::new();
+    for _ in 0..count {
+        let name = format!("g{}", net.nodes.len());
+        let nth = net.add_with_clock(config(&name), Sizes::default(), offset_ms);
+        link_sides(net, &[nth], &side);
+        side.push(nth);
+    }
+    side
+}
+
+fn link_sides(net: &mut Net, side: &[usize], other_side: &[usize]) {
+    for &one in side {
+        for &other in other_side {
+            net.link(one, other);
         }
-        let changes =
-            [0, 1, 2].map(|nth| net.count(nth, |event| matches!(event, MeshEvent::Clock { .. })));
-        assert_eq!(
-            (changes, net.nodes[2].clock()),
-            ([0; 3], expected),
-            "{pause_ms} ms"
-        );
+    }
+}
+
+/// Makes each side's first gateway place one block, which is that gateway's index.
+fn place_on_each(net: &mut Net, sides: &[&[usize]]) {
+    for side in sides {
+        net.probe(side[0], "t");
+        net.place(side[0], [side[0] as u64]);
+    }
+    net.run(100);
+}
+
+fn label(net: &mut Net, nth: usize, text: &str) {
+    let labels = vec![Arc::from(text)];
+    let worker = worker();
+    net.input(nth, Input::Local(Local::Labelled { worker, labels }));
+    net.run(100);
+}
+
+fn labels(net: &Net, nth: usize) -> Vec<Arc<str>> {
+    let record = net.nodes[nth].replica().record(&worker());
+    let meta = record.and_then(|record| record.meta.clone());
+    meta.map_or(Vec::new(), |meta| meta.labels)
+}
+
+#[test]
+fn a_step_of_the_wall_clock_changes_nothing_but_is_reported() {
+    for step_ms in [-YEAR_MS, -2_000, 300, YEAR_MS] {
+        let mut net = Net::mesh(&["a", "b"]);
+        net.probe(0, "t");
+        net.offsets_ms[0] = step_ms;
+        net.run(2_000);
+        net.place(0, [1]);
+        net.run(10);
+
+        assert_eq!((net.blocks(1), error_ms(&net, 0)), (1, 0));
+        assert!(net.new_replica_ids[0].is_empty());
+
+        let ahead_ms = |nth: usize| net.nodes[nth].status(net.now()).clock_ahead_ms;
+        assert!(ahead_ms(0).is_some_and(|ms| ms.abs_diff(step_ms) <= 3));
+        assert_eq!(ahead_ms(1), Some(0));
     }
 }
 
 #[test]
-fn a_small_step_back_is_absorbed_and_a_large_one_ends_the_replica_id_r8() {
-    for (step_ms, expected) in [(-200, &[][..]), (-300, &[NewReplicaId::ClockStepped])] {
+fn a_gateway_with_a_wrong_clock_joins_as_soon_as_any_other() {
+    let join_ms = |offset_ms| {
+        let mut net = Net::new(&[]);
+        let mesh = add_side(&mut net, 1, 0);
+        net.run(4_000);
+        place_on_each(&mut net, &[&mesh]);
+
+        let new = add_side(&mut net, 1, offset_ms);
+        link_sides(&mut net, &new, &mesh);
+        let join_ms = net.run_until(5_000, |net| net.nodes[1].phase() == Phase::Clean);
+
+        assert_eq!((error_ms(&net, 0), net.blocks(1)), (0, 1));
+        assert!(error_ms(&net, 1).abs() <= 2);
+        join_ms
+    };
+
+    assert_eq!([-YEAR_MS, -2_000, YEAR_MS].map(join_ms), [join_ms(0); 3]);
+}
+
+#[test]
+fn a_mesh_that_starts_together_takes_the_median_clock_whoever_meets_first() {
+    for offset_ms in [-YEAR_MS, YEAR_MS] {
+        let mut net = Net::new(&["a", "b"]);
+        let wrong = add_side(&mut net, 1, offset_ms)[0];
+        net.link(0, wrong);
+        net.run(400);
+        link_sides(&mut net, &[1], &[0, wrong]);
+        net.run(3_000);
+
+        assert!((0..3).all(|nth| error_ms(&net, nth).abs() <= 2));
+    }
+}
+
+#[test]
+fn the_smaller_side_adopts_the_larger_ones_time_and_only_once() {
+    for (smaller, larger) in [(1, 2), (2, 3)] {
+        for offset_ms in [-YEAR_MS, -20_000, 2_000, 20_000, YEAR_MS] {
+            // Being older does not help the smaller side.
+            let mut net = Net::new(&[]);
+            let smaller = add_side(&mut net, smaller, offset_ms);
+            net.run(10_000);
+            let larger = add_side(&mut net, larger, 0);
+            net.run(3_000);
+            place_on_each(&mut net, &[&smaller, &larger]);
+
+            link_sides(&mut net, &smaller, &larger);
+            net.run(10_000);
+            let is_in_sync = smaller.iter().all(|nth| net.is_equal(*nth, larger[0]));
+            assert!(is_in_sync, "{smaller:?}, {offset_ms}");
+
+            for &nth in &larger {
+                assert_eq!((steps(&net, nth), error_ms(&net, nth)), (0, 0));
+                assert!(net.new_replica_ids[nth].is_empty() && net.blocks(nth) >= 1);
+            }
+            for &nth in &smaller {
+                let discards = usize::from(offset_ms > 3_000);
+                assert_eq!(steps(&net, nth), 1, "{offset_ms}");
+                assert_eq!(net.new_replica_ids[nth].len(), discards, "{offset_ms}");
+            }
+        }
+    }
+}
+
+#[test]
+fn of_two_equal_sides_the_older_keeps_its_time_and_otherwise_the_later() {
+    for gateways in [1, 2] {
+        for (head_start_ms, offset_ms, expected_ms) in [
+            (2_000, YEAR_MS, 0),
+            (2_000, -YEAR_MS, 0),
+            (0, YEAR_MS, YEAR_MS),
+            (0, -YEAR_MS, 0),
+        ] {
+            let mut net = Net::new(&[]);
+            let first = add_side(&mut net, gateways, 0);
+            net.run(head_start_ms);
+            let second = add_side(&mut net, gateways, offset_ms);
+            net.run(4_500);
+
+            link_sides(&mut net, &first, &second);
+            net.run(3_000);
+
+            for nth in 0..2 * gateways {
+                assert!(error_ms(&net, nth).abs_diff(expected_ms) <= 2);
+                assert!(steps(&net, nth) <= 1);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_member_that_is_cut_off_with_a_lone_gateway_keeps_the_time_of_its_mesh() {
+    let mut net = Net::new(&[]);
+    let lone = add_side(&mut net, 1, YEAR_MS)[0];
+    net.run(10_000);
+    let mesh = add_side(&mut net, 2, 0);
+    net.run(3_000);
+    net.cut(mesh[0], mesh[1]);
+    net.run(6_000);
+
+    net.link(mesh[0], lone);
+    net.run(2_000);
+
+    assert_eq!(error_ms(&net, mesh[0]), 0);
+    assert!(error_ms(&net, lone).abs() <= 2);
+}
+
+#[test]
+fn a_discarded_replicas_labels_return_only_if_they_are_really_newer() {
+    for (last, expected) in [(0, "mesh"), (2, "alone")] {
         let mut net = Net::mesh(&["a", "b"]);
-        net.probe(0, "t");
-        net.run(10);
-        net.offsets_ms[0] = step_ms;
-        net.place(0, [1]);
-        assert_eq!(net.new_replica_ids[0], expected);
-        net.run(2_000);
-        assert!(net.is_equal(0, 1));
-        assert_eq!(
-            net.blocks(1),
-            1,
-            "under the next replica ID, if this one is over"
-        );
+        let lone = add_side(&mut net, 1, YEAR_MS);
+        net.run(4_000);
+        place_on_each(&mut net, &[&[0], &lone]);
+        for nth in [2 - last, last] {
+            label(&mut net, nth, if nth == 0 { "mesh" } else { "alone" });
+        }
+
+        link_sides(&mut net, &lone, &[0, 1]);
+        net.run(3_000);
+
+        assert_eq!(net.new_replica_ids[2], [NewReplicaId::ClockStepped]);
+        assert_eq!(labels(&net, 1), [Arc::from(expected)]);
+    }
+}
+
+#[test]
+fn one_state_file_sets_the_time_when_the_whole_mesh_restarts() {
+    // The old mesh's time was far from the date.
+    let mut net = Net::new(&[]);
+    let old = add_side(&mut net, 1, YEAR_MS);
+    net.run(4_000);
+    net.offsets_ms[0] = 0;
+    place_on_each(&mut net, &[&old]);
+    let mut save = net.nodes[0].start_save().expect("it has joined");
+    let section = net.nodes[0].save_section(&mut save).expect("a section");
+    net.run(30_000);
+
+    let new = add_side(&mut net, 3, 0);
+    let (now, wall) = (net.now(), net.wall(new[0]));
+    let restored = net.nodes[new[0]].restore_section(now, wall, &mut Restore::default(), &section);
+    assert_eq!(restored, Ok(()));
+    net.run(8_000);
+
+    for nth in new {
+        assert!(error_ms(&net, nth).abs_diff(YEAR_MS) <= 2);
+        assert_eq!(net.blocks(nth), 1);
+    }
+}
+
+#[test]
+fn a_pause_moves_no_gateways_time() {
+    for pause_ms in [1_000, 8_000] {
+        let mut net = Net::mesh(&["a", "b", "c"]);
+        for nth in 0..3 {
+            net.pause(nth, pause_ms);
+            net.run(1_000);
+        }
+
+        assert_eq!([0, 1, 2].map(|nth| error_ms(&net, nth)), [0; 3]);
     }
 }
 
@@ -119,94 +271,81 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
 
 /// Hazard: the host routes by coverage that the node has discarded, or its index keeps chains that are never freed.
 #[test]
-fn a_clock_that_steps_back_empties_the_read_index_until_the_gateway_has_joined_again() {
+fn a_gateway_that_adopts_an_earlier_time_empties_the_read_index_until_it_has_joined_again() {
     let mut net = Net::mesh(&["a", "b"]);
-    net.probe(0, "t");
-    net.run(10);
-    for chain in 0..5 {
-        net.place(0, [chain, 9]);
-        net.place(1, [chain, 8]);
-        net.run(20);
-    }
-    assert_eq!(indexed(&net, 0), (10, 1, 1));
-    net.offsets_ms[0] = -400;
-    net.input(0, Input::Elapsed);
-    assert_eq!(net.new_replica_ids[0], [NewReplicaId::ClockStepped]);
-    assert_eq!(
-        (indexed(&net, 0), net.nodes[0].phase()),
-        ((0, 0, 0), Phase::Joining)
-    );
-    assert_eq!(net.nodes[0].replica().chains().runs(), 0);
+    let lone = add_side(&mut net, 1, YEAR_MS);
+    net.run(4_000);
+    place_on_each(&mut net, &[&[0], &lone]);
+    assert_eq!(indexed(&net, 2), (1, 1, 1));
+
+    link_sides(&mut net, &lone, &[0, 1]);
+    net.run_until(1_000, |net| net.nodes[2].phase() == Phase::Joining);
+    assert_eq!(indexed(&net, 2), (0, 0, 0));
+    assert_eq!(net.nodes[2].replica().chains().runs(), 0);
+
     net.run(2_000);
-    assert!(net.is_equal(0, 1));
-    assert_eq!((indexed(&net, 0).1, net.blocks(0)), (1, 15));
+    assert!(net.is_equal(0, 2));
+    assert_eq!(indexed(&net, 2), (1, 1, 1));
 }
 
-#[test]
-fn a_state_from_the_future_is_not_merged_before_its_time_rule_c() {
-    let mut net = Net::new(&["a"]);
-    net.offsets_ms[0] = 5_000;
-    net.run(3_200);
-    net.probe(0, "t");
-    net.place(0, [1]);
-    net.join("b");
-    net.link(0, 1);
-    net.run(2_000);
-    assert_eq!(net.nodes[1].phase(), Phase::Joining);
-    let refused = net.count(1, |event| {
-        matches!(
-            event,
-            MeshEvent::RepairAborted {
-                reason: AbortReason::FutureTimestamp,
-                ..
-            }
-        )
-    });
-    assert_eq!(refused, 1, "the donor is not asked again at once");
-    assert!(net.nodes[1].replica().record(&worker()).is_none() && net.seq(1, 0) == 0);
-    assert!(
-        !net.sent
-            .iter()
-            .any(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_)))
-    );
-    net.run(8_000);
-    assert!(net.is_equal(0, 1), "time has passed the timestamps");
-}
-
-#[test]
-fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_rule_b() {
-    let mut net = Net::new(&["a", "b"]);
-    net.offsets_ms[1] = -5_000;
-    net.link(0, 1);
+/// Returns two sides that are 5 s apart and share a single link, so that each keeps its majority. Node 3, on the later
+/// side, has published a placement.
+fn sides_that_keep_their_times() -> Net {
+    let mut net = Net::mesh(&["a", "b", "c"]);
+    let later = add_side(&mut net, 3, 5_000);
     net.run(3_000);
-    // Of two gateways the faster is silent, so it publishes while the other is not linked.
-    net.cut(0, 1);
-    net.run(150);
-    net.probe(0, "t");
-    net.run(50);
-    assert_eq!(net.seq(0, 0), 1);
+    place_on_each(&mut net, &[&later]);
     net.sent.clear();
-    net.link(0, 1);
+    net.link(0, 3);
+    net
+}
+
+#[test]
+fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_p18() {
+    let mut net = sides_that_keep_their_times();
     net.run(2_000);
-    assert_eq!(
-        (net.seq(1, 0), net.nodes[1].held_ops()),
-        (0, 1),
-        "held, not counted"
-    );
-    assert!(net.nodes[1].waits_for_clock());
+
+    assert_eq!((net.seq(0, 3), net.nodes[0].held_ops()), (0, 2));
+    assert!(net.nodes[0].waits_for_clock());
     let pulls = net
         .sent
         .iter()
-        .filter(|(from, _, message)| *from == 1 && matches!(message, Message::Pull(_)));
+        .filter(|(from, _, message)| *from == 0 && matches!(message, Message::Pull(_)));
     assert_eq!(pulls.count(), 1, "a held op is not requested again");
+
     net.run(5_000);
-    assert_eq!((net.seq(1, 0), net.nodes[1].held_ops()), (1, 0));
+    assert_eq!((net.seq(0, 3), net.nodes[0].held_ops()), (2, 0));
+}
+
+#[test]
+fn state_from_the_future_is_not_merged_p18() {
+    let mut net = sides_that_keep_their_times();
+    net.run(100);
+
+    let donor = net.replica_id(3);
+    let node = &mut net.nodes[0];
+    let reason = crate::observe::mesh_event::RepairReason::Periodic;
+    node.repair.start(&mut node.ctx, &node.logs, donor, reason);
+    net.input(0, Input::Elapsed);
+    net.run(100);
+
+    let reason = AbortReason::FutureTimestamp;
+    let refusal = MeshEvent::RepairAborted { donor, reason };
+    assert_eq!(net.count(0, |event| *event == refusal), 1);
+    assert_eq!(net.blocks(0), 0);
 }
 
 #[test]
 fn an_op_that_follows_another_has_a_later_timestamp_although_its_clock_is_slower() {
-    let mut net = Net::mesh(&["a", "b"]);
-    net.offsets_ms[0] = 200;
+    // A slow link hides the difference between the two times.
+    let mut net = Net::new(&[]);
+    net.add_with_clock(config("a"), Sizes::default(), 200);
+    net.join("b");
+    net.slow_ms.insert((0, 1, Class::Control), 300);
+    net.link(0, 1);
+    net.run(5_000);
+    assert_eq!(error_ms(&net, 0) - error_ms(&net, 1), 200);
+
     net.probe(0, "t");
     net.place(0, [1]);
     net.run(10);

@@ -5,6 +5,7 @@ use covey_crdt::timestamp::{Hlc, Timestamp};
 use serde_bytes::ByteBuf;
 
 use super::*;
+use crate::clock::MeshClock;
 use crate::limits::{PULL_LOGS_MAX, SEQ_MAX, WIRE_VERSION};
 use crate::version_vector::encode_positions;
 use crate::wire::{Exchange, Ops, Pull};
@@ -112,7 +113,8 @@ fn a_number_that_no_log_reaches_is_malformed() {
             ..Ops::default()
         })),
         Message::Exchange(Box::new(Exchange {
-            wall_ms: 1 << 60,
+            clock: MeshClock::new(MonoTime::default(), WallMs(1 << 60))
+                .report(MonoTime::default(), WallMs(0)),
             ..exchange()
         })),
     ] {

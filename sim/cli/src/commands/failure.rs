@@ -136,12 +136,11 @@ fn describe_node(node: &Node, now: MonoTime) -> String {
     let linked = status.peers.iter().filter(|peer| peer.linked).count();
 
     format!(
-        "{:?}, digest {:?}, vector {} with {} replica IDs, clock {}, {} ops applied, {} held, {linked} peers linked",
+        "{:?}, digest {:?}, vector {} with {} replica IDs, {} ops applied, {} held, {linked} peers linked",
         status.phase,
         node.replica().digest(),
         status.vector,
         status.replica_ids,
-        status.clock,
         status.ops_applied,
         status.ops_held,
     )

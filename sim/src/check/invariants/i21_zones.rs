@@ -39,8 +39,6 @@ pub(crate) struct Owners {
     pub(crate) local_gateways: usize,
     pub(crate) local_owners: usize,
     pub(crate) remote_owners: usize,
-    /// Whether the owners may be unable to publish that the worker has restarted. Two more gateways then step in.
-    pub(crate) may_need_help: bool,
 }
 
 impl Owners {
@@ -48,12 +46,7 @@ impl Owners {
     /// the message, as in "probe".
     pub(crate) fn check(self, job: &str, worker: usize) -> Option<Violation> {
         let local_places = self.local_gateways.min(OWNERS);
-        let places = if self.may_need_help {
-            2 * OWNERS
-        } else {
-            OWNERS
-        };
-        if self.local_owners >= local_places && self.remote_owners <= places - local_places {
+        if self.local_owners >= local_places && self.remote_owners <= OWNERS - local_places {
             return None;
         }
 
@@ -76,7 +69,6 @@ mod tests {
                 local_gateways,
                 local_owners,
                 remote_owners,
-                may_need_help: false,
             };
             owners.check("probe", 0).is_some()
         };

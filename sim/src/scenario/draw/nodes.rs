@@ -3,19 +3,21 @@
 //! Each fault class is enabled independently, and draws from a separate random stream. A *node* is a gateway.
 
 use crate::kernel::Random;
-use crate::scenario::{Broken, Defect, Fault, Plan, SavePlan, Slow};
+use crate::scenario::{Broken, Cut, Defect, Fault, Plan, SavePlan, Slow};
 
 /// Extreme clock jumps: one to the year 2106, and one by half of the timestamp range.
 const EXTREME_JUMPS_MS: [i64; 2] = [4_294_967_296_000 - 1_764_000_000_000, 1 << 47];
+const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 impl Plan {
-    /// Draws wall clock faults: offsets, drift, jumps and freezes.
+    /// Draws clock faults: offsets, drift, jumps and freezes.
     pub(super) fn draw_clocks(&mut self) {
         if let Some(mut random) = self.enable_with_chance("offsets", 0.5) {
             self.offsets_ms = (0..self.nodes)
                 .map(|_| draw_signed(&mut random, 1, 2_000))
                 .collect();
         }
+        self.draw_large_offsets();
         if let Some(mut random) = self.enable_with_chance("drifts", 0.5) {
             self.drifts_ppm = (0..self.nodes)
                 .map(|_| draw_signed(&mut random, 1, 500))
@@ -26,7 +28,7 @@ impl Plan {
             for _ in 0..random.between(1, 3) {
                 let at_ms = self.draw_time_ms(&mut random);
                 let node = random.index(self.nodes);
-                let ms = draw_signed(&mut random, 10, 60_000);
+                let ms = draw_signed(&mut random, 10, YEAR_MS);
                 self.schedule(at_ms, Fault::Step { node, ms });
             }
         }
@@ -51,6 +53,30 @@ impl Plan {
                 catches_up: random.chance(0.5),
             };
             self.schedule(at_ms, freeze);
+        }
+    }
+
+    /// Gives some machines clocks that are off by up to a year. Often they also start out cut off from the others, so
+    /// that sides with different mesh times meet later.
+    fn draw_large_offsets(&mut self) {
+        let Some(mut random) = self.enable_with_chance("large offsets", 0.3) else {
+            return;
+        };
+
+        let mut nodes: Vec<usize> = (0..self.nodes.min(64)).collect();
+        random.shuffle(&mut nodes);
+        nodes.truncate(random.between(1, self.nodes.div_ceil(2) as u64) as usize);
+
+        self.offsets_ms.resize(self.nodes, 0);
+        for &node in &nodes {
+            self.offsets_ms[node] = draw_signed(&mut random, 1_000, YEAR_MS);
+        }
+
+        if random.chance(0.5) {
+            let side = nodes.iter().map(|node| 1 << node).sum();
+            let cut = Cut::Split { side };
+            let for_ms = random.between(self.faults_ms / 2, self.faults_ms);
+            self.schedule(0, Fault::Cut { cut, for_ms });
         }
     }
 

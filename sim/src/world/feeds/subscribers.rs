@@ -211,15 +211,16 @@ impl World {
     /// Schedules a timer for a subscriber's next deadline, unless an earlier one is already pending.
     fn set_subscriber_timer(&mut self, node: usize, worker: usize) {
         let now_us = self.now_us;
-        let mono_zero_us = self.slots[node].mono_zero_us;
-        let Some(subscriber) = self.subscriber_mut(node, worker) else {
-            return;
-        };
-        let Some(deadline) = subscriber.inner.next_deadline() else {
+        let subscriber = self.subscriber_mut(node, worker);
+        let Some(deadline) = subscriber.and_then(|subscriber| subscriber.inner.next_deadline())
+        else {
             return;
         };
 
-        let due_us = (mono_zero_us + deadline.us).max(now_us + 1);
+        let due_us = self.slots[node].due_us(deadline).max(now_us + 1);
+        let Some(subscriber) = self.subscriber_mut(node, worker) else {
+            return;
+        };
         if subscriber.timer_us.is_none_or(|timer_us| timer_us > due_us) {
             subscriber.timer_us = Some(due_us);
             self.signal_subscriber(due_us, node, worker, Signal::Timer);

@@ -223,6 +223,14 @@ impl Exchange {
             .map(|lease| lease.worker().id().clone())
     }
 
+    /// Releases the prefill lease if its failure ends the whole attempt. Returns the failure to report for the attempt.
+    pub(super) fn fail_prefill_abroad(&mut self, failure: Failure) -> Option<Failure> {
+        let attempt_failure = self.dispatch.prefill_failure_abroad(failure)?;
+        self.prefill.take()?.finish(End::Failed(failure));
+        self.lease.as_mut()?.withdraw();
+        Some(attempt_failure)
+    }
+
     /// Releases the prefill lease after a failure. Returns whether the request can continue.
     pub(super) fn fail_prefill(&mut self, failure: Failure) -> bool {
         let lease = self

@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use super::instant_prober::InstantProber;
 use super::prober::ProbeTasks;
 use super::stats::Stats;
-use crate::kernel;
 
 /// The minimum interval between load samples, as in the real mesh driver.
 const SAMPLE_US: u64 = 10_000;
@@ -49,8 +48,6 @@ pub(in crate::world) struct Gateway {
     pub(super) probing: Probing,
     /// The pings to silent workers that are under way, each with the time at which it times out.
     pub(super) pings: Vec<(Arc<Worker>, u64)>,
-    /// The router's copy of its machine's wall clock, or `None` if the router reads the true time.
-    pub(super) wall_clock: Option<Arc<Mutex<kernel::Clock>>>,
 }
 
 /// How a gateway probes its workers.
@@ -119,7 +116,6 @@ impl Gateway {
             ticked_us: 0,
             probing,
             pings: Vec::new(),
-            wall_clock: None,
         }
     }
 

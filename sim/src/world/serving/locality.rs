@@ -57,16 +57,14 @@ impl World {
         let id = self.worker_ids.get(worker);
         let mut violations = Vec::new();
 
-        let mut probers = self.count_owners(worker, |node| {
+        let probers = self.count_owners(worker, |node| {
             let entry = self.router(node).and_then(|router| router.worker(&id));
             entry.is_some_and(|entry| entry.is_probe_owner())
         });
-        // A gateway whose clock is wrong publishes nothing.
-        probers.may_need_help = self.plan.has_clock_faults();
         violations.extend(probers.check("probe", worker));
 
-        // A gateway whose clock is wrong may own no feeds. A former owner stays subscribed for a while, and is not counted.
-        if self.feeds.is_some() && !self.plan.has_clock_faults() {
+        // A former owner stays subscribed for a while, and is not counted.
+        if self.feeds.is_some() {
             let subscribers = self.count_owners(worker, |node| {
                 let mesh = self.slots[node].node.as_ref();
                 let role = mesh.map(|mesh| mesh.feed_role(&id));

@@ -474,12 +474,21 @@ impl World {
                 .and_then(|prefill| self.send_request(request_id, prefill, stage))
             {
                 Ok(()) => return Ok(()),
-                // A refused prefill never ends the request, so try the next prefill worker.
-                Err(failure) => _ = self.fail_prefill(request_id, failure),
+                Err(failure) => match self.fail_prefill_abroad(request_id, failure) {
+                    Some(failure) => return Err(failure),
+                    // A refused prefill never ends the request, so try the next prefill worker.
+                    None => _ = self.fail_prefill(request_id, failure),
+                },
             }
         }
 
         self.send_request(request_id, worker, Stage::PrefillAndDecode)
+    }
+
+    /// Returns the failure of the whole attempt if its prefill worker has failed in another zone.
+    fn fail_prefill_abroad(&mut self, request_id: usize, failure: Failure) -> Option<Failure> {
+        let exchange = self.in_flight(request_id).exchange.as_mut()?;
+        exchange.fail_prefill_abroad(failure)
     }
 
     /// Reports a failure of the prefill worker. Returns whether the request can continue.
@@ -671,7 +680,9 @@ impl World {
             }
             (Reply::Transferred, _) => unreachable!("a KV transfer should follow a prefill"),
             (Reply::Failed(prefill, failure), Stage::Prefill { decode }) => {
-                if !self.fail_prefill(request_id, failure) {
+                if let Some(failure) = self.fail_prefill_abroad(request_id, failure) {
+                    self.retry_or_end(request_id, prefill, failure);
+                } else if !self.fail_prefill(request_id, failure) {
                     self.end_request(request_id, AttemptOutcome::Broken(Process::Worker(prefill)));
                 } else if let Err(failure) = self.start_attempt(request_id, decode) {
                     self.retry_or_end(request_id, decode, failure);

@@ -9,7 +9,6 @@ use covey_mesh::input::{Input, Local};
 use covey_mesh::status::Phase;
 
 use covey_router::{Clock, Instant, Role, Router, TICK, WorkerSpec};
-use parking_lot::Mutex;
 
 use super::super::{Checks, World};
 use super::gateway::Probing;
@@ -41,21 +40,10 @@ impl World {
         let time = Arc::clone(&service.clock);
         let true_time_us = move || time.load(Ordering::Relaxed);
 
-        let has_local_clocks = self
-            .plan
-            .serving
-            .as_ref()
-            .is_some_and(|serving| serving.has_local_clocks || self.plan.has_clock_faults());
-        let wall_clock = has_local_clocks.then(|| Arc::new(Mutex::new(self.slots[node].clock)));
-        let clock = match wall_clock.clone() {
-            Some(wall_clock) => {
-                let started_us = self.now_us;
-                let now_us = true_time_us.clone();
-                Clock::new(move || Instant::from_micros(now_us() - started_us))
-                    .with_wall_clock(move || wall_clock.lock().wall(true_time_us()))
-            }
-            None => Clock::new(move || Instant::from_micros(true_time_us())),
-        };
+        let serving = self.plan.serving.as_ref();
+        let has_local_clocks = serving.is_some_and(|serving| serving.has_local_clocks);
+        let started_us = if has_local_clocks { self.now_us } else { 0 };
+        let clock = Clock::new(move || Instant::from_micros(true_time_us() - started_us));
 
         let is_checked = self.options.checks > Checks::Off;
         let infers_restarts = (0..self.plan.workers).any(|worker| self.omits_start_time(worker));
@@ -72,11 +60,10 @@ impl World {
             .as_ref()
             .map(|serving| serving.router_seed);
         let seed = replica_id.0 as u64 ^ router_seed.unwrap_or(0);
-        let mut gateway = Gateway::new(config, seed, clock, replica_id, probing);
+        let gateway = Gateway::new(config, seed, clock, replica_id, probing);
         if is_checked {
             gateway.router.enable_invariant_checks();
         }
-        gateway.wall_clock = wall_clock;
         self.slots[node].gateway = Some(gateway);
         self.monitor_start(node);
     }
@@ -97,10 +84,6 @@ impl World {
         if let (Some(gateway), Some(node), Some(service)) =
             (&mut slot.gateway, &slot.node, &self.service)
         {
-            if let Some(wall_clock) = &gateway.wall_clock {
-                *wall_clock.lock() = slot.clock;
-            }
-
             // A suspended gateway can still list a worker that was replaced.
             gateway.refresh(node.phase() == Phase::Joining, |id| {
                 let worker = self.worker_ids.number(id).unwrap_or(0);
@@ -277,7 +260,7 @@ mod tests {
     use crate::world::{RunOptions, World};
 
     #[test]
-    fn a_clock_fault_in_a_scenario_file_reaches_the_router() {
+    fn a_clock_fault_in_a_scenario_file_does_not_change_the_routers_time() {
         let text = "warmup = '0s'\nfault = [{ clock = 'gw-1', by = '2m', at = '0s' }]";
         let scenario = Scenario::parse(text, Path::new("test"), Overrides::default())
             .expect("a valid scenario");
@@ -286,7 +269,8 @@ mod tests {
             assert!(world.step());
         }
 
-        let unix_ms = |node| world.router(node).expect("a router").clock().wall().0;
-        assert_eq!(unix_ms(1) - unix_ms(0), 120_000);
+        assert_eq!(world.wall_time(1).0 - world.wall_time(0).0, 120_000);
+        let mesh_ms = |node| world.router(node).expect("a router").clock().mesh_time().0;
+        assert!(mesh_ms(1).abs_diff(mesh_ms(0)) <= 2);
     }
 }

@@ -154,7 +154,7 @@ fn only_unlikely_combinations_cause_a_warning() {
         &["http://10.0.0.3:8000 has no zone"],
     );
 
-    for without_limits in ["zone = 'us'", "zone = 'us'\nslo.target = '99%'"] {
+    for without_limits in ["zone = 'us'", "zone = 'us'\nslo.ttft = '1s'"] {
         contains(
             &warnings(without_limits, &[EU_WORKER, US_SERVICE]),
             &["no SLO", "[slo]"],
@@ -163,7 +163,7 @@ fn only_unlikely_combinations_cause_a_warning() {
 
     for with_limits in [
         "zone = 'us'\nslo.tpot = '50ms'",
-        "zone = 'us'\nslo.by_model.m.ttft = '1s'",
+        "zone = 'us'\nslo.by_model.m.tpot = '50ms'",
     ] {
         assert_eq!(warnings(with_limits, &[EU_WORKER, US_SERVICE]), "");
     }

@@ -301,7 +301,6 @@ fn coverage_text(outcome: &str) -> &'static str {
         "stale" => {
             "not used: the mesh thread did not respond, or the replica was incomplete (see covey status)"
         }
-        "clock" => "outdated: the gateway's clock is wrong (see covey status)",
         "sticky" => "not used by this policy",
         "off" => "not used because of the policy or routing_mode setting",
         _ => "unknown to this version of the command",

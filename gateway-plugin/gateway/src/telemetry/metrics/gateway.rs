@@ -230,14 +230,14 @@ fn coverage(
         workers,
         "covey_worker_watermark_timestamp_seconds",
         "Blocks last used before this time are considered evicted",
-        &|worker| Some(summary(worker)?.watermark_ms? as f64 / 1e3),
+        &|worker| Some(view.unix_ms(summary(worker)?.watermark_ms?) as f64 / 1e3),
     )?;
     worker_gauge(
         page,
         workers,
         "covey_worker_newest_timestamp_seconds",
         "Time of the latest placement on the worker",
-        &|worker| Some(summary(worker)?.newest_ms? as f64 / 1e3),
+        &|worker| Some(view.unix_ms(summary(worker)?.newest_ms?) as f64 / 1e3),
     )
 }
 

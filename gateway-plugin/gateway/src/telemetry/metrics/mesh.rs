@@ -171,7 +171,7 @@ pub(super) fn write(
     node(page, status, status_age)
 }
 
-/// Writes the local mesh node's responsiveness, sync phase, clock state and replica size.
+/// Writes the local mesh node's responsiveness, sync phase, wall clock and replica size.
 fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_silent_seconds",
@@ -187,18 +187,10 @@ fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<()
         phases.map(|phase| (phase_name(phase), status.phase == phase)),
     )?;
 
-    if !status.clock.is_empty() {
-        page.state_set(
-            "covey_mesh_clock_state",
-            "1 for the local clock's state; a gateway whose clock is ahead stops publishing",
-            "state",
-            ["good", "ahead", "behind"].map(|state| (state, status.clock == state)),
-        )?;
-    }
     if let Some(ms) = status.clock_ahead_ms {
         page.gauge(
             "covey_mesh_clock_ahead_seconds",
-            "Local clock offset from the median of all gateways",
+            "Local wall clock offset from the median of all gateways",
             ms as f64 / 1e3,
         )?;
     }
@@ -232,7 +224,7 @@ fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
         ),
         (
             "covey_mesh_ops_held",
-            "Ops buffered until earlier ops or block hashes arrive, or the clock catches up",
+            "Ops buffered until earlier ops or block hashes arrive, or their time has come",
             status.ops_held,
         ),
         (

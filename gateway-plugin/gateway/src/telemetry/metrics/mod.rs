@@ -182,7 +182,6 @@ mod tests {
             phase: Phase::Clean,
             digest: of("d"),
             vector: "v".to_owned(),
-            clock: "good".to_owned(),
             peers: vec![peer, left],
             ..Status::default()
         }

@@ -150,7 +150,7 @@ impl Peers<'_> {
         self.gauge(
             page,
             "covey_mesh_peer_clock_offset_seconds",
-            "The peer's clock offset from the local clock",
+            "The peer's wall clock offset from the local one",
             |peer| peer.offset_ms.map(|ms| ms as f64 / 1e3),
         )
     }

@@ -70,7 +70,7 @@ async fn scrape(state_dir: &Path) -> String {
     let covey = Arc::new(Covey::start(config.covey.clone()).expect("Covey should start"));
 
     let mut status = Status::clone(&*covey.mesh().fresh_status().await);
-    (status.clock, status.clock_ahead_ms) = ("good".to_owned(), Some(0));
+    status.clock_ahead_ms = Some(0);
     let telemetry = Telemetry::new(&config);
     telemetry.counters.count_spillovers("us", 1);
 

@@ -16,7 +16,7 @@ pub(crate) const HEAD_LEN: usize = 16;
 pub(super) const WORKERS_MAX: usize = 1_024;
 /// Up to this many usable workers are always listed, which also rules out workers that the gateway does not know.
 const SHORT_LIST: usize = 64;
-/// Times are converted only if two clocks differ by more than this. Below that, all gateways compare the same numbers,
+/// Times are converted only if two queue clocks differ by more than this, after a step of mesh time. Below that, all gateways compare the same numbers,
 /// and so agree exactly on the order.
 const SKEW_MAX: Duration = Duration::from_secs(1);
 

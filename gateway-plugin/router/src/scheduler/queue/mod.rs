@@ -193,6 +193,8 @@ impl Queue {
     }
 
     pub(super) fn push(&mut self, new: NewTicket, now: Now) -> Ticket {
+        self.follow_mesh_time(now);
+
         let arrival = self.clock.read(now);
         let mut since = arrival - new.head_start;
         if let Some(previous) = new.since {
@@ -222,6 +224,15 @@ impl Queue {
         self.advance(ticket.key, ticket.tenant, new.usage, arrival);
         self.advance(ticket.key, ticket.key, new.key_usage, arrival);
         ticket
+    }
+
+    /// Sets the clock to mesh time, unless some gateway has requests whose times would then be wrong.
+    fn follow_mesh_time(&mut self, now: Now) {
+        let is_idle =
+            self.all.len() == 0 && self.peer_virtual_times.is_empty() && self.abandoned.is_empty();
+        if is_idle && self.clock.is_off(now) {
+            self.clock = QueueClock::default();
+        }
     }
 
     /// Bounds the credit of a tenant whose request has just arrived, whether or not that request will have to wait.
@@ -451,6 +462,8 @@ impl Queue {
 
         self.abandoned
             .retain(|_, place| now.instant < place.expires_at);
+        self.follow_mesh_time(now);
+
         let mut peers = std::mem::take(&mut self.peers);
         let mut has_any_changed = false;
         let mut has_other_zone_changed = false;

@@ -1,6 +1,6 @@
 //! Tests the order of one queue, and of several gateways' queues together.
 
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 
 use super::*;
 use crate::workers::WorkerNo;
@@ -70,7 +70,7 @@ impl Gateway {
     fn now(&self, elapsed: Duration) -> Now {
         Now {
             instant: Instant::ZERO + elapsed,
-            wall: WallMs((elapsed + self.clock_ahead).as_millis() as u64),
+            mesh_time: MeshMs((elapsed + self.clock_ahead).as_millis() as u64),
         }
     }
 
@@ -322,9 +322,29 @@ fn skewed_clocks_do_not_inflate_a_waiting_tenants_virtual_time() {
 
     let virtual_time = mesh.gateways[0].queue.all.virtual_time(A.id);
     assert!(
-        virtual_time < Some(QueueTime::from_micros(50_000)),
+        virtual_time < Some(QueueTime::default() + Duration::from_millis(50)),
         "{virtual_time:?}"
     );
+}
+
+#[test]
+fn the_queue_follows_a_step_of_mesh_time_only_once_it_is_empty() {
+    let mut mesh = Mesh::new();
+    let arrival_s = |mesh: &mut Mesh| {
+        let gateway = &mut mesh.gateways[0];
+        let now = gateway.now(mesh.elapsed);
+        let ticket = gateway.queue.push(request(A, 0, 0), now);
+        (ticket.id, ticket.since.as_micros() / 1_000_000)
+    };
+    let (first, first_s) = arrival_s(&mut mesh);
+
+    mesh.gateways[0].clock_ahead = Duration::from_secs(3_600);
+    let (second, second_s) = arrival_s(&mut mesh);
+    assert_eq!(second_s, first_s);
+
+    mesh.gateways[0].queue.remove(first);
+    mesh.gateways[0].queue.remove(second);
+    assert_eq!(arrival_s(&mut mesh).1, first_s + 3_600);
 }
 
 #[test]

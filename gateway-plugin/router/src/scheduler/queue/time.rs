@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{Instant, Now, micros};
 
-/// An arrival time or a tenant's virtual time, in Unix microseconds on one gateway's [`QueueClock`].
+/// An arrival time or a tenant's virtual time, in microseconds on one gateway's [`QueueClock`].
 ///
 /// Unlike an [`Instant`], a queue time can be sent to other gateways, which convert it if their
-/// clocks differ. It is signed, because a head start or such a conversion can move it before the Unix epoch. All
+/// clocks differ. It is signed, because a head start or such a conversion can move it before zero. All
 /// arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -20,12 +20,7 @@ impl QueueTime {
     /// The time that goes before all others.
     pub(super) const MIN: Self = Self(i64::MIN);
 
-    /// Returns the time that lies `micros` microseconds after the Unix epoch.
-    pub(super) const fn from_micros(micros: i64) -> Self {
-        Self(micros)
-    }
-
-    /// Returns the microseconds since the Unix epoch.
+    /// Returns the microseconds since zero.
     pub(super) const fn as_micros(self) -> i64 {
         self.0
     }
@@ -45,7 +40,7 @@ impl QueueTime {
         Duration::from_micros(self.0.abs_diff(other.0))
     }
 
-    /// Rounds towards the Unix epoch, to a multiple of `resolution`.
+    /// Rounds towards zero, to a multiple of `resolution`.
     pub(super) const fn truncated_to(self, resolution: Duration) -> Self {
         let step = resolution.as_micros() as i64;
         Self(self.0 / step * step)
@@ -77,8 +72,11 @@ impl Sub for QueueTime {
     }
 }
 
-/// A strictly increasing clock that follows Unix time. It reads the system's date only once, because a step forward would
-/// make the lifts decay at once. Peers convert the times if the clocks differ.
+/// A [`QueueClock`] that is this close to mesh time is left alone.
+const ERROR_MAX: Duration = Duration::from_millis(10);
+
+/// A strictly increasing clock that starts at mesh time. It does not follow a step of mesh time, which would change the
+/// waiting times and the tenants' lifts. The queue replaces it as soon as nobody is waiting.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QueueClock {
     last: QueueTime,
@@ -89,8 +87,7 @@ pub(super) struct QueueClock {
 impl QueueClock {
     pub(super) fn read(&mut self, now: Now) -> QueueTime {
         let uptime = now.instant - Instant::ZERO;
-        let wall = QueueTime::from_micros(now.wall.0 as i64 * 1_000);
-        let origin = *self.origin.get_or_insert(wall - uptime);
+        let origin = *self.origin.get_or_insert(mesh_time(now) - uptime);
 
         self.last = (self.last + Duration::from_micros(1)).max(origin + uptime);
         self.last
@@ -100,4 +97,13 @@ impl QueueClock {
     pub(super) fn peek(mut self, now: Now) -> QueueTime {
         self.read(now)
     }
+
+    /// Returns whether mesh time has moved away from this clock.
+    pub(super) fn is_off(self, now: Now) -> bool {
+        self.peek(now).abs_diff(mesh_time(now)) > ERROR_MAX
+    }
+}
+
+fn mesh_time(now: Now) -> QueueTime {
+    QueueTime::default() + Duration::from_millis(now.mesh_time.0)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
-use covey_crdt::timestamp::WallMs;
+use covey_crdt::timestamp::MeshMs;
 
 use crate::clock::{Instant, Now};
 use crate::random::mix;
@@ -78,7 +78,7 @@ impl Network {
 
         let now = Now {
             instant: Instant::from_micros(self.random_below(3_600_000_000)),
-            wall: WallMs(self.random_below(3_600_000)),
+            mesh_time: MeshMs(self.random_below(3_600_000)),
         };
         Gateway {
             accounts,
@@ -124,7 +124,7 @@ impl Network {
             for gateway in &mut self.gateways {
                 gateway.receive();
                 gateway.now.instant += STEP;
-                gateway.now.wall.0 += STEP.as_millis() as u64;
+                gateway.now.mesh_time.0 += STEP.as_millis() as u64;
             }
         }
     }

@@ -104,6 +104,7 @@ pub(crate) fn turn(node: &mut Node, at_ms: u64, input: Input, outputs: &mut Outp
             | Output::Load { .. }
             | Output::Pending { .. }
             | Output::Register { .. }
+            | Output::Time(_)
             | Output::Feed(_) => {}
         }
     }

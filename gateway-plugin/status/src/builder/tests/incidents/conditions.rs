@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::Condition::{
-    self, InSync, Isolated, Lagging, Left, LinkDown, Syncing, Unknown, Unreachable, WrongClock,
+    self, InSync, Isolated, Lagging, Left, LinkDown, Syncing, Unknown, Unreachable,
 };
 
 fn conditions(snapshot: &MeshSnapshot) -> Vec<Condition> {
@@ -84,10 +84,6 @@ fn a_cause_outranks_the_lag_and_an_old_report_proves_nothing() {
     assert_eq!(condition(&view), Lagging);
     change(&mut view, 2, |summary| summary.phase = Phase::Dirty);
     assert_eq!(condition(&view), Syncing);
-    change(&mut view, 2, |summary| {
-        summary.clock = covey_mesh::mesh_event::ClockState::Behind
-    });
-    assert_eq!(condition(&view), WrongClock);
     view.gateways[2].age_ms = 9_000;
     assert_eq!(condition(&view), Unknown);
 }
