@@ -193,8 +193,8 @@ impl World {
         bound::session_ms(bytes, records, &sizes, round_trip_ms)
     }
 
-    /// Extends the convergence bound, at most once, when lost operations have left replicas with equal version vectors
-    /// but different state.
+    /// Extends the convergence bound, at most once, when operations turn out to be lost, so that only repair can spread
+    /// their effects.
     pub(super) fn extend_bound_for_propagation(&mut self) {
         if self.is_recovering && !self.oracle.is_exact() && !self.needs_propagation {
             self.needs_propagation = true;

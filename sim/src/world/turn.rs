@@ -274,7 +274,10 @@ impl World {
         };
         match event {
             MeshEvent::TimeAdopted { step_ms } => self.check_time_step(slot_index, *step_ms),
-            MeshEvent::TargetsDropped { .. } => self.oracle.dropped_targets(node),
+            MeshEvent::TargetsDropped { .. } => {
+                self.oracle.dropped_targets(node);
+                self.extend_bound_for_propagation();
+            }
             MeshEvent::RepairDone { .. } => self.mark_repaired(slot_index),
             MeshEvent::VectorCut { .. } => self.oracle.cut_vector(node),
 
