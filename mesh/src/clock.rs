@@ -25,6 +25,9 @@ use serde::{Deserialize, Serialize};
 use crate::input::MonoTime;
 use crate::limits::{CLOCK_READING_TTL_MS, SEQ_MAX, TIME_TOLERANCE_MS};
 
+/// How long a lone gateway's time can be outvoted by gateways that start after it, as in a restart of the whole mesh.
+const ESTABLISHED_S: u32 = 60;
+
 /// What a gateway's time is based on. Only the gateways with the best source have a vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -32,9 +35,11 @@ enum Source {
     /// The gateway is joining, and proposes its wall clock's time in case the whole mesh is starting.
     #[default]
     Wall,
-    /// The gateway is joining, and proposes to continue the time in its state file.
+    /// The gateway has joined on its own, and started its time from its wall clock.
+    Alone,
+    /// The gateway continues the time in its state file, advanced by the downtime that its wall clock shows.
     File,
-    /// The gateway has joined, and issues timestamps.
+    /// The time is established: other gateways have shared it, or it has been in use for [`ESTABLISHED_S`].
     Mesh,
 }
 
@@ -109,6 +114,7 @@ pub(crate) struct MeshClock {
     /// Mesh time minus monotonic time.
     offset_us: i128,
     source: Source,
+    has_joined: bool,
     /// The offset that this gateway reports until it has joined. Reporting the offset that it has adopted instead would
     /// give extra votes to whichever peer it happened to meet first.
     proposed_offset_us: i128,
@@ -127,6 +133,7 @@ impl MeshClock {
         Self {
             offset_us,
             source: Source::Wall,
+            has_joined: false,
             proposed_offset_us: offset_us,
             seniority: Seniority::default(),
             seniority_at: now,
@@ -149,9 +156,10 @@ impl MeshClock {
         self.source = self.source.max(Source::File);
     }
 
-    /// Gives this gateway a full vote, because it has joined and issues timestamps.
-    pub(crate) const fn set_joined(&mut self) {
-        self.source = Source::Mesh;
+    /// Records that the gateway has joined, and from now on votes for the time that it uses.
+    pub(crate) fn set_joined(&mut self, now: MonoTime) {
+        self.has_joined = true;
+        self.update_source(now);
     }
 
     /// Returns the report for an exchange.
@@ -187,8 +195,9 @@ impl MeshClock {
     /// means that this gateway has adopted another side's time.
     pub(crate) fn follow_median(&mut self, now: MonoTime) -> Option<i64> {
         self.readings.retain(|_, reading| reading.is_valid(now));
-        let mut votes = self.votes(now);
-        let winner = median(&mut votes);
+        let source = self.best_source();
+        let mut votes = self.votes(now, source);
+        let winner = median(&mut votes, source);
         let is_other_side = !is_within_tolerance(winner.lead_us);
 
         // With no good time of its own, a gateway does best to assume that the delay is the same in both directions.
@@ -205,15 +214,31 @@ impl MeshClock {
             self.seniority = seniority;
             self.seniority_at = now;
         }
+        if self.has_joined {
+            self.update_source(now);
+        }
 
         is_other_side.then(|| saturating_i64(step_us / 1_000))
     }
 
-    /// Returns the votes of the gateways that have the best source. There is at least one.
-    fn votes(&self, now: MonoTime) -> Vec<Vote> {
-        let sources = self.readings.values().map(|reading| reading.report.source);
-        let best_source = sources.fold(self.source, Ord::max);
+    /// Raises a joined gateway's source to that of the time which it follows.
+    fn update_source(&mut self, now: MonoTime) {
+        let seniority = self.seniority(now);
+        let is_established = seniority.gateways > 1 || seniority.age_s >= ESTABLISHED_S;
+        self.source = if is_established {
+            Source::Mesh
+        } else {
+            self.best_source().max(Source::Alone)
+        };
+    }
 
+    fn best_source(&self) -> Source {
+        let sources = self.readings.values().map(|reading| reading.report.source);
+        sources.fold(self.source, Ord::max)
+    }
+
+    /// Returns the votes of the gateways that have the best source. There is at least one.
+    fn votes(&self, now: MonoTime, best_source: Source) -> Vec<Vote> {
         let mut votes = Vec::with_capacity(self.readings.len() + 1);
         for reading in self.readings.values() {
             if reading.report.source == best_source {
@@ -237,7 +262,7 @@ impl MeshClock {
     }
 
     fn reported_offset_us(&self) -> i128 {
-        if self.source == Source::Mesh {
+        if self.has_joined {
             self.offset_us
         } else {
             self.proposed_offset_us
@@ -294,7 +319,7 @@ impl MeshClock {
 
 /// Returns the median of at least one vote. Of two middle votes, the more senior wins, and otherwise the later one,
 /// because a step forward never forces a gateway to discard its replica.
-fn median(votes: &mut [Vote]) -> Vote {
+fn median(votes: &mut [Vote], source: Source) -> Vote {
     votes.sort_unstable();
     if mutant::is_active("follows-latest-clock") {
         return votes[votes.len() - 1];
@@ -302,7 +327,9 @@ fn median(votes: &mut [Vote]) -> Vote {
 
     let earlier = votes[(votes.len() - 1) / 2];
     let later = votes[votes.len() / 2];
-    if side_seniority(votes, earlier) > side_seniority(votes, later) {
+
+    // Underestimating the downtime since a state file was saved does no harm, but overestimating it expires coverage.
+    if source == Source::File || side_seniority(votes, earlier) > side_seniority(votes, later) {
         earlier
     } else {
         later

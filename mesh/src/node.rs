@@ -674,7 +674,7 @@ impl Node {
         // A node that has just joined can act as a donor. Tell the joining peers right away, because donors are scarce
         // while a large mesh starts up.
         if self.last_phase == Phase::Joining {
-            self.clock.set_joined();
+            self.clock.set_joined(self.ctx.now);
             self.members.exchange_with_joining(self.ctx.now);
         }
 

@@ -12,7 +12,10 @@ use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
 use crate::lattice::{Lattice, Merged, merge_max};
 use crate::mutant;
-use crate::timestamp::Timestamp;
+use crate::timestamp::{Hlc, Timestamp};
+
+/// Separates a label's key from a value that is a mesh time in milliseconds, as in `drained=@1764000000000`.
+pub const TIME_MARKER: &str = "=@";
 
 /// A worker's labels. Within an incarnation, they form a last-writer-wins register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,6 +24,23 @@ pub struct WorkerMeta {
     pub timestamp: Timestamp,
     /// Labels in the form `key=value`.
     pub labels: Vec<Arc<str>>,
+}
+
+impl WorkerMeta {
+    /// Moves the timestamp, and every label's [time](TIME_MARKER), to a mesh time that is `step_ms` later.
+    pub fn shift_times(&mut self, step_ms: i64) {
+        let hlc = self.timestamp.hlc;
+        self.timestamp.hlc = Hlc::new(hlc.ms().saturating_add_signed(step_ms), hlc.counter());
+
+        for label in &mut self.labels {
+            if let Some((key, value)) = label.split_once(TIME_MARKER)
+                && let Ok(time_ms) = value.parse::<u64>()
+            {
+                let time_ms = time_ms.saturating_add_signed(step_ms);
+                *label = format!("{key}{TIME_MARKER}{time_ms}").into();
+            }
+        }
+    }
 }
 
 /// Replicated data about a whole worker.

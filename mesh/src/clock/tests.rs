@@ -16,7 +16,7 @@ impl Gateway {
     fn joined(offset_ms: i64, drift_ppm: i64) -> Self {
         let wall = WallMs(START_MS.saturating_add_signed(offset_ms));
         let mut clock = MeshClock::new(MonoTime::default(), wall);
-        clock.set_joined();
+        clock.set_joined(MonoTime::default());
         Self { clock, drift_ppm }
     }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::repair::DiffReply;
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Hlc, Timestamp};
+use covey_crdt::timestamp::Timestamp;
 use covey_crdt::worker::WorkerRecord;
 
 /// How many sessions a gateway that joined alone starts before it shares its replica unchecked (I10).
@@ -112,8 +112,8 @@ impl SavedState {
         }
     }
 
-    /// Marks the replica to be discarded, and keeps its labels. Their timestamps move by `step_ms`, as mesh time just
-    /// did, so that they only replace labels that are really older.
+    /// Marks the replica to be discarded, and keeps its labels. Their times move by `step_ms`, as mesh time just did,
+    /// so that they only replace labels that are really older, and their deadlines stay as far away.
     pub(crate) fn set_outdated(&mut self, replica: &Replica, step_ms: i64) {
         let mut records = match std::mem::take(self) {
             Self::Settled | Self::Unchecked(_) => Vec::new(),
@@ -128,8 +128,7 @@ impl SavedState {
             .iter_mut()
             .filter_map(|(_, record)| record.meta.as_mut())
         {
-            let hlc = meta.timestamp.hlc;
-            meta.timestamp.hlc = Hlc::new(hlc.ms().saturating_add_signed(step_ms), hlc.counter());
+            meta.shift_times(step_ms);
         }
         *self = Self::Outdated(records);
     }

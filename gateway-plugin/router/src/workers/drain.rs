@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use covey_crdt::change::WorkerView;
 use covey_crdt::timestamp::MeshMs;
+use covey_crdt::worker::TIME_MARKER;
 
 use crate::clock::{Clock, micros};
 
-/// The label of a worker that gets no new requests from any gateway. With a grace period, the label is `drained=END`,
+/// The label of a worker that gets no new requests from any gateway. With a grace period, the label is `drained=@END`,
 /// where `END` is a mesh time in milliseconds.
 pub const DRAINED: &str = "drained";
 
@@ -47,7 +48,7 @@ impl Drain {
     pub fn from_label(label: &str) -> Option<Self> {
         let grace_until = match label.strip_prefix(DRAINED)? {
             "" => None,
-            rest => rest.strip_prefix('=')?.parse().ok().map(MeshMs),
+            rest => rest.strip_prefix(TIME_MARKER)?.parse().ok().map(MeshMs),
         };
         Some(Self { grace_until })
     }
@@ -55,7 +56,7 @@ impl Drain {
     /// Encodes the drain as a [`DRAINED`] label.
     pub(crate) fn label(self) -> Arc<str> {
         match self.grace_until {
-            Some(until) => format!("{DRAINED}={}", until.0).into(),
+            Some(until) => format!("{DRAINED}{TIME_MARKER}{}", until.0).into(),
             None => DRAINED.into(),
         }
     }

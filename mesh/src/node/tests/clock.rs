@@ -49,6 +49,17 @@ fn place_on_each(net: &mut Net, sides: &[&[usize]]) {
     net.run(100);
 }
 
+fn save(net: &Net, nth: usize) -> Vec<u8> {
+    let mut save = net.nodes[nth].start_save().expect("it has joined");
+    net.nodes[nth].save_section(&mut save).expect("a section")
+}
+
+fn restore(net: &mut Net, nth: usize, section: &[u8]) {
+    let (now, wall) = (net.now(), net.wall(nth));
+    let restored = net.nodes[nth].restore_section(now, wall, &mut Restore::default(), section);
+    assert_eq!(restored, Ok(()));
+}
+
 fn label(net: &mut Net, nth: usize, text: &str) {
     let labels = vec![Arc::from(text)];
     let worker = worker();
@@ -190,20 +201,30 @@ fn a_member_that_is_cut_off_with_a_lone_gateway_keeps_the_time_of_its_mesh() {
 
 #[test]
 fn a_discarded_replicas_labels_return_only_if_they_are_really_newer() {
-    for (last, expected) in [(0, "mesh"), (2, "alone")] {
+    for (last, expected) in [(0, "mesh"), (2, "until=@")] {
         let mut net = Net::mesh(&["a", "b"]);
         let lone = add_side(&mut net, 1, YEAR_MS);
         net.run(4_000);
         place_on_each(&mut net, &[&[0], &lone]);
+        let with_deadline = format!("until=@{}", YEAR_MS + 5_000);
         for nth in [2 - last, last] {
-            label(&mut net, nth, if nth == 0 { "mesh" } else { "alone" });
+            label(
+                &mut net,
+                nth,
+                if nth == 0 { "mesh" } else { &with_deadline },
+            );
         }
 
         link_sides(&mut net, &lone, &[0, 1]);
         net.run(3_000);
 
         assert_eq!(net.new_replica_ids[2], [NewReplicaId::ClockStepped]);
-        assert_eq!(labels(&net, 1), [Arc::from(expected)]);
+        // The step is only accurate to a few milliseconds.
+        let label = &labels(&net, 1)[0];
+        assert!(
+            label.starts_with(expected) && label.len() <= "until=@5000".len(),
+            "{label}"
+        );
     }
 }
 
@@ -215,19 +236,58 @@ fn one_state_file_sets_the_time_when_the_whole_mesh_restarts() {
     net.run(4_000);
     net.offsets_ms[0] = 0;
     place_on_each(&mut net, &[&old]);
-    let mut save = net.nodes[0].start_save().expect("it has joined");
-    let section = net.nodes[0].save_section(&mut save).expect("a section");
+    let section = save(&net, 0);
     net.run(30_000);
 
     let new = add_side(&mut net, 3, 0);
-    let (now, wall) = (net.now(), net.wall(new[0]));
-    let restored = net.nodes[new[0]].restore_section(now, wall, &mut Restore::default(), &section);
-    assert_eq!(restored, Ok(()));
+    restore(&mut net, new[0], &section);
     net.run(8_000);
 
     for nth in new {
         assert!(error_ms(&net, nth).abs_diff(YEAR_MS) <= 2);
         assert_eq!(net.blocks(nth), 1);
+    }
+}
+
+#[test]
+fn a_wrong_clock_that_starts_first_costs_no_coverage_when_the_whole_mesh_restarts() {
+    const HOUR_MS: i64 = 3_600_000;
+
+    for others in [1, 2] {
+        for (offset_ms, has_file) in [
+            (2 * HOUR_MS, true),
+            (-HOUR_MS, true),
+            (HOUR_MS, false),
+            (-HOUR_MS, false),
+        ] {
+            let mut net = Net::mesh(&["a", "b"]);
+            place_on_each(&mut net, &[&[0]]);
+            let section = save(&net, 0);
+            net.run(5_000);
+
+            let wrong = add_side(&mut net, 1, offset_ms);
+            if has_file {
+                restore(&mut net, wrong[0], &section);
+            }
+            net.run(10_000);
+
+            // The others reach the first gateway before they find each other.
+            let mut healthy = Vec::new();
+            for _ in 0..others {
+                let new = add_side(&mut net, 1, 0);
+                restore(&mut net, new[0], &section);
+                link_sides(&mut net, &new, &wrong);
+                net.run(500);
+                link_sides(&mut net, &new, &healthy);
+                healthy.extend(new);
+            }
+            net.run(10_000);
+
+            for nth in healthy {
+                assert_eq!(net.blocks(nth), 1, "{offset_ms}, {has_file}");
+                assert!(error_ms(&net, nth) <= 2 && net.new_replica_ids[nth].is_empty());
+            }
+        }
     }
 }
 
