@@ -137,7 +137,13 @@ fn a_request_that_has_failed_abroad_waits_for_its_own_zone() {
         engine.response = Response::Status(500);
     }
     cluster.send(LIMIT, &Call::new("running").with("max_tokens", 100));
-    cluster.expect(LIMIT, "running", 200);
+    cluster.step();
+
+    // The second foreign zone has room, but the retry does not try it.
+    cluster.send(1, &Call::new("single").with("max_tokens", 100));
+    cluster.expect(1, "single", 200);
+    let counts = received(&cluster, "single");
+    assert_eq!((counts[0], counts[1] + counts[2]), (1, 1));
 
     // Only requests that find their zone full try another one.
     cluster.send(2 * SLOTS, &Call::new("burst").with("max_tokens", 100));
