@@ -16,6 +16,7 @@ use covey_mesh::summary::MeshView;
 use super::World;
 use super::random_ops::RandomOps;
 use crate::check::invariants::{MeshTruth, PeerTruth, Query, ReplicaSnapshot, StatusTruth};
+use crate::kernel::Clock;
 use crate::scenario::Plan;
 
 /// How long history is kept. Reports about older states are not checked.
@@ -108,14 +109,20 @@ impl Truth {
     }
 
     /// Returns the time since a peer's last exchange arrived, or since the receiver resumed if that was later. Returns
-    /// `None` if no exchange was recorded.
-    fn arrived_ms(&self, now_us: u64, receiver: usize, replica_id: ReplicaId) -> Option<u64> {
+    /// `None` if no exchange was recorded. The time is measured by the receiver's `clock`, which may drift.
+    fn arrived_ms(
+        &self,
+        now_us: u64,
+        clock: &Clock,
+        receiver: usize,
+        replica_id: ReplicaId,
+    ) -> Option<u64> {
         let (arrived_us, _) = self.exchanges.get(&(receiver, replica_id))?.back()?;
         let received_us = self
             .resumed
             .get(&receiver)
             .map_or(*arrived_us, |resumed_us| *resumed_us.max(arrived_us));
-        Some((now_us - received_us) / 1_000)
+        Some((clock.oscillator_us(now_us) - clock.oscillator_us(received_us)) / 1_000)
     }
 
     /// Returns every state that a replica had at `at_us`. There are several if the state changed at that instant.
@@ -146,6 +153,7 @@ impl Truth {
         &self,
         arrivals: &Arrivals,
         now_us: u64,
+        clock: &Clock,
         receiver: usize,
         replica_id: ReplicaId,
         age_ms: u64,
@@ -155,7 +163,8 @@ impl Truth {
         };
 
         // Ages are reported in whole milliseconds, so match arrivals with a tolerance of 1 ms.
-        let expected_us = now_us.saturating_sub(age_ms * 1_000);
+        let expected_us =
+            clock.true_time_us(clock.oscillator_us(now_us).saturating_sub(age_ms * 1_000));
         let matching = arrivals
             .iter()
             .filter(|(arrived_us, _)| arrived_us.abs_diff(expected_us) <= 1_000);
@@ -239,6 +248,7 @@ impl World {
                 self.truth.snapshots_when_sent(
                     &self.truth.exchanges,
                     self.now_us,
+                    &self.slots[slot].clock,
                     slot,
                     replica_id,
                     age_ms,
@@ -306,6 +316,7 @@ impl World {
             let snapshots = self.truth.snapshots_when_sent(
                 arrivals,
                 self.now_us,
+                &self.slots[slot].clock,
                 slot,
                 report.replica_id,
                 report.age_ms,
@@ -320,7 +331,8 @@ impl World {
         let arrived = others.map(|replica_id| {
             (
                 replica_id.to_string(),
-                self.truth.arrived_ms(self.now_us, slot, replica_id),
+                self.truth
+                    .arrived_ms(self.now_us, &self.slots[slot].clock, slot, replica_id),
             )
         });
 

@@ -136,8 +136,8 @@ fn a_request_that_has_failed_abroad_waits_for_its_own_zone() {
     for engine in &mut cluster.engines[1..] {
         engine.response = Response::Status(500);
     }
-    cluster.send(LIMIT, &Call::new("running").with("max_tokens", 100));
-    cluster.step();
+    cluster.send(SLOTS, &Call::new("running").with("max_tokens", 500));
+    cluster.run(SECOND);
 
     // The second foreign zone has room, but the retry does not try it.
     cluster.send(1, &Call::new("single").with("max_tokens", 100));
