@@ -60,18 +60,18 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "piece-without-target",
-        found_by: FoundBy::Swarm(42),
+        found_by: FoundBy::Swarm(25),
         description: "P5 off: the pieces of a dirty donor contain its vector but not its target, so the receiver \
             is marked clean too early",
     },
     Mutant {
         name: "targets-kept",
-        found_by: FoundBy::Swarm(3),
+        found_by: FoundBy::Swarm(4),
         description: "P6 off: a dirty replica waits without limit for ops that were lost with their writer",
     },
     Mutant {
         name: "median-without-self",
-        found_by: FoundBy::Swarm(122),
+        found_by: FoundBy::Swarm(80),
         description: "P11 off: a gateway has no vote in its own median, so it follows a single peer with a wrong time",
     },
     Mutant {
@@ -113,7 +113,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "silence-removes-workers",
-        found_by: FoundBy::Swarm(156),
+        found_by: FoundBy::Swarm(12),
         description: "I22: a worker is removed once no reachable gateway has listed it for a minute",
     },
     Mutant {
@@ -128,8 +128,8 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "held-ops-unbounded",
-        found_by: FoundBy::Swarm(115),
-        description: "I9: the buffer for ops with timestamps beyond the clock tolerance is unbounded",
+        found_by: FoundBy::Test,
+        description: "I9: the buffer for ops that cannot be applied yet is unbounded",
     },
     Mutant {
         name: "capacity-grows",
@@ -139,12 +139,12 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "held-counted",
-        found_by: FoundBy::Swarm(3),
+        found_by: FoundBy::Swarm(383),
         description: "the vector counts held ops, so they are considered applied but never take effect",
     },
     Mutant {
         name: "future-slice-accepted",
-        found_by: FoundBy::Swarm(18),
+        found_by: FoundBy::Swarm(135),
         description: "P18 off: repair accepts timestamps and watermarks beyond the clock tolerance",
     },
     Mutant {
@@ -182,17 +182,17 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "trimmed-unsaid",
-        found_by: FoundBy::Swarm(15),
+        found_by: FoundBy::Swarm(49),
         description: "a pull for ops that are no longer retained is not answered, so no session starts",
     },
     Mutant {
         name: "step-back-ignored",
-        found_by: FoundBy::Swarm(12),
+        found_by: FoundBy::Swarm(7),
         description: "R8 off: after its time stepped back, a gateway keeps its replica and issues future timestamps",
     },
     Mutant {
         name: "follows-latest-clock",
-        found_by: FoundBy::Swarm(0),
+        found_by: FoundBy::Swarm(135),
         description: "P11 off: gateways follow the latest time instead of the median, so one fast clock ages all coverage",
     },
     Mutant {
@@ -304,7 +304,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "usage-not-reconciled",
-        found_by: FoundBy::Swarm(89),
+        found_by: FoundBy::Test,
         description: "I19: the gateways' views of a tenant's usage stay different after a partition",
     },
 ];

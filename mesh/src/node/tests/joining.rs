@@ -1,4 +1,4 @@
-//! Hazards of joining: rule (e) and R7.
+//! Hazards of joining: R7.
 
 use covey_crdt::codec::encode_request;
 use covey_crdt::repair::DiffRequest;

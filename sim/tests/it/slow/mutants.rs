@@ -42,11 +42,25 @@ fn a_degraded_link_suspends_the_check_of_rate_limits_only_while_it_lasts() {
         change,
         for_ms: 1_000,
     };
-    plan.events.insert(0, Event { at_ms: 500, fault });
+    let partition = Fault::Cut {
+        cut: Cut::Isolate { node: 2 },
+        for_ms: 5_000,
+    };
+    let events = [(500, fault), (6_000, partition)];
+    plan.events = events.map(|(at_ms, fault)| Event { at_ms, fault }).into();
 
     assert_eq!(run(&plan).violations, []);
     let outcome = mutant::with("usage-not-reconciled", || run(&plan));
     assert_eq!(outcome.violations[0].invariant, "I16");
+}
+
+#[test]
+fn ops_that_follow_a_gap_fill_the_memory_only_without_the_limit() {
+    let text = include_str!("../../../scenarios/regressions/lost-ops-in-large-mesh.toml");
+    let scenario = Scenario::parse(text, Path::new("test"), Overrides::default()).unwrap();
+
+    let outcome = mutant::with("held-ops-unbounded", || run(&scenario.plan));
+    assert_eq!(outcome.violations[0].invariant, "I9");
 }
 
 /// Runs a plan with 8 gateways under load until a moment, and measures the mesh.
