@@ -37,7 +37,7 @@ export const TERMS = {
   mesh: 'The gateways and the links between them. Each gateway keeps a replica of what the workers have cached. The mesh has converged when all replicas are in sync, apart from updates in flight.',
   replica: "One gateway's copy of the shared state, which records which worker has cached which prompts.",
   propagation:
-    "The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner.",
+    'The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner.',
   'mesh traffic':
     'The mean amount of data that a gateway sends to all its peers, without packet headers and retransmissions. Repair is the copying of state to a new or outdated gateway.',
   recovery:

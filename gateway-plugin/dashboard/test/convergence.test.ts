@@ -60,8 +60,7 @@ describe('a gateway', () => {
   it('has no history where snapshots are missing', () => {
     const store = new Store();
     store.push(snapshot(1, 1000));
-    for (const t_ms of [2000, 3000, 30_000, 31_000])
-      store.push(snapshot(t_ms, t_ms, [inCondition('a', 'lagging')]));
+    for (const t_ms of [2000, 3000, 30_000, 31_000]) store.push(snapshot(t_ms, t_ms, [inCondition('a', 'lagging')]));
 
     expect(periods(store.entries, 'a').map(Object.values)).toEqual([
       ['in_sync', 1000, 2000],

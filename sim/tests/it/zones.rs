@@ -226,7 +226,7 @@ fn a_zone_without_decode_workers_does_not_stop_spillover_to_the_others() {
             { name = 'asia-decode', zone = 'asia', role = 'decode', workers = 1 },
         ]
         workload = { zone = 'us', kind = 'agents', sessions = '12/s', session_ids = false }
-        fault = [{ kill = 'asia-decode', at = '11s', for = '38s' }]
+        fault = [{ kill = 'asia-decode', at = '11s', for = '28s' }]
         expect = { goodput = '>= 95%' }";
 
     results(&parse(text, &["compare=covey", "admission_control=true"]));

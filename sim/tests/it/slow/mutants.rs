@@ -46,6 +46,7 @@ fn a_degraded_link_suspends_the_check_of_rate_limits_only_while_it_lasts() {
         cut: Cut::Isolate { node: 2 },
         for_ms: 5_000,
     };
+    plan.faults_ms = 200_000;
     let events = [(500, fault), (6_000, partition)];
     plan.events = events.map(|(at_ms, fault)| Event { at_ms, fault }).into();
 
@@ -55,12 +56,46 @@ fn a_degraded_link_suspends_the_check_of_rate_limits_only_while_it_lasts() {
 }
 
 #[test]
-fn ops_that_follow_a_gap_fill_the_memory_only_without_the_limit() {
-    let text = include_str!("../../../scenarios/regressions/lost-ops-in-large-mesh.toml");
-    let scenario = Scenario::parse(text, Path::new("test"), Overrides::default()).unwrap();
+fn ops_from_the_future_fill_the_memory_only_without_the_limit() {
+    // Two sides start apart and then share a single link, so each keeps its own time.
+    let cut = |one, other, for_ms| Event {
+        at_ms: 0,
+        fault: Fault::Cut {
+            cut: Cut::Pair { one, other },
+            for_ms,
+        },
+    };
+    let cuts = [
+        cut(0, 2, 6_000),
+        cut(0, 3, 20_000),
+        cut(1, 2, 20_000),
+        cut(1, 3, 20_000),
+    ];
+    let mut plan = Plan {
+        nodes: 4,
+        offsets_ms: vec![0, 0, 3_600_000, 3_600_000],
+        ops_per_min: 120_000,
+        faults_ms: 20_000,
+        events: cuts.into(),
+        ..Plan::default()
+    };
+    plan.sizes.held_bytes = 4_096;
 
-    let outcome = mutant::with("held-ops-unbounded", || run(&scenario.plan));
-    assert_eq!(outcome.violations[0].invariant, "I9");
+    let held_bytes = || {
+        let options = RunOptions {
+            until_us: Some(10_000_000),
+            ..RunOptions::default()
+        };
+        let mut world = World::new(plan.clone(), options);
+        world.run_to_end();
+        let (_, node, _) = world.running().next().expect("gw-0 is running");
+        node.held_bytes()
+    };
+    let (limited, unlimited) = (held_bytes(), mutant::with("held-ops-unbounded", held_bytes));
+    assert!(
+        limited <= 4_096 && unlimited > 4_096,
+        "{limited}, {unlimited}"
+    );
 }
 
 /// Runs a plan with 8 gateways under load until a moment, and measures the mesh.
