@@ -368,8 +368,6 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#discovery_failed"
           where: *where
           since: *since
-          where: *where
-          since: *since
       - alert: CoveySettingsDiffer
         # A changed value takes some time to reach all gateways.
         expr: >-
