@@ -2,7 +2,7 @@
 //! estimator's time per update, its memory, and its error on a recorded trace.
 //!
 //! The estimator's input is *placements*, the records of which worker each prompt was routed to. A real mesh node
-//! processes each placement and emits a [`Change::Touched`] notification. Only the handling of that notification is
+//! processes each placement and emits a [`Change::Placement`] notification. Only the handling of that notification is
 //! timed here, because the write benchmarks cover the rest.
 
 use std::sync::Arc;
@@ -98,7 +98,7 @@ impl Pool {
             let Output::Changed(change) = output else {
                 continue;
             };
-            if matches!(change, Change::Touched(_)) {
+            if matches!(change, Change::Placement(_)) {
                 notification = Some(change);
             } else {
                 self.host.on(Output::Changed(change));
@@ -120,7 +120,7 @@ impl Pool {
             self.workers[self.round_robin].clone()
         });
 
-        self.handle(Input::Local(Local::Place {
+        self.handle(Input::Local(Local::Placement {
             worker,
             keyspace: Arc::clone(&self.gateway.keyspace),
             incarnation: Incarnation::unknown().next(self.boot_id.clone()),

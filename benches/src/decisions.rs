@@ -8,6 +8,7 @@
 //! numbered sequences of each worker's KV events.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId};
@@ -294,7 +295,7 @@ struct Mesh {
 impl Mesh {
     fn new(router: &Router) -> Self {
         let config = NodeConfig {
-            placement_ttl_ms: 900_000,
+            placement_ttl: Duration::from_mins(15),
             ..NodeConfig::new(GatewayName::new("first").expect("the gateway name should be valid"))
         };
         let replica_id = ReplicaId::new(WALL_TIME.0, 1);
@@ -315,7 +316,7 @@ impl Mesh {
     }
 
     fn place(&mut self, worker: usize, key: &RequestKey) {
-        self.handle(Local::Place {
+        self.handle(Local::Placement {
             worker: worker_id(worker),
             keyspace: Arc::clone(key.keyspace()),
             incarnation: Incarnation::unknown().next(self.boot_id.clone()),

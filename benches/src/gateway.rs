@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
@@ -16,14 +17,15 @@ use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::op::{Op, Touch};
+use covey_crdt::op::{Op, Placement};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 use covey_crdt::timestamp::{Hlc, Timestamp, WallMs};
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
-use covey_mesh::limits::MAINTENANCE_MS;
+use covey_mesh::limits::MAINTENANCE_PERIOD;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
+use covey_mesh::time::millis;
 use covey_router::{Clock, Config, MeshHost, Router, WorkerSpec};
 
 use crate::prompt::{BLOCK_TOKENS, Prompt};
@@ -96,7 +98,7 @@ impl Gateway {
 
         // The node needs some time before it takes on the workers' feeds.
         while coverage == Coverage::Stored && !gateway.ingests_all_feeds() {
-            gateway.wait(MAINTENANCE_MS);
+            gateway.wait(millis(MAINTENANCE_PERIOD));
         }
         gateway
     }
@@ -116,7 +118,7 @@ impl Gateway {
     /// Creates a gateway without workers at virtual time `now_ms`. Set `expect_peers` if it will join another gateway.
     pub(crate) fn start(name: &str, now_ms: u64, expect_peers: bool) -> Self {
         let config = NodeConfig {
-            placement_ttl_ms: 900_000,
+            placement_ttl: Duration::from_mins(15),
             expect_peers,
             ..NodeConfig::new(GatewayName::new(name).expect("the gateway name should be valid"))
         };
@@ -215,7 +217,7 @@ impl Gateway {
 
     /// Records that the prompt with the block hashes `chain` was routed to `worker`.
     pub(crate) fn place(&mut self, worker: usize, chain: &[BlockHash]) -> f64 {
-        self.update(Local::Place {
+        self.update(Local::Placement {
             worker: self.workers[worker].id.clone(),
             keyspace: Arc::clone(&self.keyspace),
             incarnation: self.incarnation.clone(),
@@ -238,7 +240,7 @@ impl Gateway {
             replica_id: self.node.replica_id(),
         };
 
-        Op::Touch(Touch {
+        Op::Placement(Placement {
             worker: self.workers[worker].id.clone(),
             keyspace: Arc::clone(&self.keyspace),
             incarnation: self.incarnation.clone(),

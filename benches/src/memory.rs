@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 
 use covey_crdt::change::Coverage;
 use covey_events::EngineCache;
-use covey_mesh::limits::{LOG_AGE_MS, Sizes};
+use covey_mesh::limits::{LOG_AGE_MAX, Sizes};
+use covey_mesh::time::millis;
 
 use crate::gateway::Gateway;
 use crate::lookups::time_warm;
@@ -141,7 +142,7 @@ fn resident_bytes() -> f64 {
 fn new_gateway(coverage: Coverage, keeps_logs: bool) -> Gateway {
     let mut gateway = Gateway::new(coverage, WORKERS);
     gateway.node.set_sizes(Sizes {
-        log_age_ms: if keeps_logs { LOG_AGE_MS } else { 0 },
+        log_age_ms: if keeps_logs { millis(LOG_AGE_MAX) } else { 0 },
         ..Sizes::default()
     });
     gateway

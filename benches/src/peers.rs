@@ -6,7 +6,8 @@
 use covey_crdt::change::Coverage;
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::{Input, Link, Member};
-use covey_mesh::limits::LOG_AGE_MS;
+use covey_mesh::limits::LOG_AGE_MAX;
+use covey_mesh::time::millis;
 
 use crate::gateway::Gateway;
 use crate::prompt::{Prompt, SHARED_BLOCKS};
@@ -136,7 +137,7 @@ pub(crate) fn measure(report: &mut Report) {
 fn state_transfer_cost(workload: &Workload, coverage: Coverage) -> [f64; 2] {
     let mut source = Gateway::with_workload(workload, coverage, EVENT_BLOCKS);
     // Let the op log expire. Otherwise the follower would replay the ops instead of fetching the state.
-    source.wait(LOG_AGE_MS);
+    source.wait(millis(LOG_AGE_MAX));
 
     let pair = GatewayPair::join(source);
     let blocks = pair.follower.node.replica().chains().blocks();

@@ -14,9 +14,9 @@ use crate::keyspace::Keyspace;
 use crate::lane::{LaneId, Layout};
 pub use crate::state::address::{BlockRef, RunId};
 pub use crate::state::ages::{AgeProfile, Reuses};
+pub use crate::state::applied_placement::AppliedPlacement;
 use crate::state::hashes::Hashes;
 use crate::state::stored::StoredKey;
-pub use crate::state::touched::Touched;
 
 /// A holder's index in this replica. The slot may be reused after [`Change::HolderFreed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -125,7 +125,7 @@ pub enum Change {
         profile: Arc<AgeProfile>,
     },
     /// A placement from a gateway's log was applied. This change serves traffic statistics, and lookups can ignore it.
-    Touched(Box<Touched>),
+    Placement(Box<AppliedPlacement>),
     /// An op removed a worker's older placements, because they were idle or because the engine cleared its cache.
     /// Earlier changes already removed the coverage, so lookups can ignore this change.
     Expired {

@@ -12,7 +12,7 @@
 //!   block's *depth* is its position in the chain, counted from 1.
 //! - A *holder* is one cache: a worker, a [keyspace] and a [lane]. Its *coverage* is the set of blocks that it holds.
 //! - [*Placed* coverage](placed) is inferred from the requests that gateways send to the worker. Each request becomes a
-//!   *placement*, which *touches* its blocks as in an LRU cache.
+//!   *placement*, which makes its blocks the most recently used, as in an LRU cache.
 //! - [*Stored* coverage](stored) is reported by the engine through KV events. The replicated sequence of these reports
 //!   is the worker's *feed*.
 //! - An *incarnation* is one lifetime of a worker's cache. An engine restart begins a new incarnation without coverage.

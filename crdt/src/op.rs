@@ -17,7 +17,7 @@ use crate::timestamp::{Timestamp, Watermark};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// A gateway sent a prompt to a worker.
-    Touch(Touch),
+    Placement(Placement),
     /// A worker's older blocks expired, or its cache was reset.
     Watermark(WatermarkRaise),
     /// A worker's record changed.
@@ -26,7 +26,7 @@ pub enum Op {
 
 /// A placement: a worker accepted a prompt, so the prompt's blocks become the most recently used in its cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Touch {
+pub struct Placement {
     /// The worker that accepted the request.
     pub worker: WorkerId,
     /// Keyspace of the block hashes.
@@ -79,7 +79,7 @@ impl Op {
     #[must_use]
     pub const fn timestamp(&self) -> Timestamp {
         match self {
-            Self::Touch(touch) => touch.timestamp,
+            Self::Placement(placement) => placement.timestamp,
             Self::Watermark(raise) => raise.timestamp,
             Self::Worker(update) => update.timestamp,
         }
@@ -89,7 +89,7 @@ impl Op {
     #[must_use]
     pub const fn tip(&self) -> Option<Tip> {
         match self {
-            Self::Touch(touch) => Some(touch.tip),
+            Self::Placement(placement) => Some(placement.tip),
             Self::Watermark(_) | Self::Worker(_) => None,
         }
     }
@@ -98,7 +98,7 @@ impl Op {
     #[must_use]
     pub const fn worker(&self) -> &WorkerId {
         match self {
-            Self::Touch(touch) => &touch.worker,
+            Self::Placement(placement) => &placement.worker,
             Self::Watermark(raise) => &raise.worker,
             Self::Worker(update) => &update.worker,
         }
@@ -109,7 +109,7 @@ impl Op {
     #[must_use]
     pub fn belongs_to(&self, replica_id: ReplicaId) -> bool {
         let has_valid_timestamps = match self {
-            Self::Touch(_) => true,
+            Self::Placement(_) => true,
             Self::Watermark(raise) => raise.watermark.timestamp <= raise.timestamp,
             Self::Worker(update) => update
                 .meta

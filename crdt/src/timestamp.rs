@@ -104,7 +104,7 @@ impl Timestamp {
 /// its tip towards its root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LruRank {
-    /// When the block was last touched.
+    /// When the block was last placed.
     pub timestamp: Timestamp,
     /// The block's position in its chain, counted from 1.
     pub depth: u32,
@@ -117,7 +117,7 @@ impl LruRank {
         depth: u32::MAX,
     };
 
-    /// Returns the watermark that removes all blocks touched at or before `timestamp`, at any depth. Idle expiry and
+    /// Returns the watermark that removes all blocks placed at or before `timestamp`, at any depth. Idle expiry and
     /// cache resets use such watermarks (R4).
     #[must_use]
     pub const fn through(timestamp: Timestamp) -> Self {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_block_of_a_touch_has_the_lowest_rank() {
+    fn the_deepest_block_of_a_placement_has_the_lowest_rank() {
         let timestamp = Timestamp {
             hlc: Hlc::new(7, 0),
             replica_id: ReplicaId(1),

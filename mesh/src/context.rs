@@ -4,6 +4,7 @@
 //! The generator is seeded, so the same seed and inputs always produce the same outputs.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
@@ -12,11 +13,11 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::class::Class;
-use crate::input::MonoTime;
-use crate::limits::{CATCH_UP_LAG_MS, CLOCK_SKEW_MS_MAX, Sizes};
-use crate::observe::mesh_event::MeshEvent;
-use crate::observe::summary::Counters;
+use crate::limits::{CATCH_UP_LAG, CLOCK_SKEW_MAX, Sizes};
+use crate::mesh_event::MeshEvent;
 use crate::output::{NewReplicaId, Output};
+use crate::reports::summary::Counters;
+use crate::time::{MonoTime, millis};
 use crate::wire::Message;
 
 /// The state that a node passes to each of its components.
@@ -129,16 +130,17 @@ impl Context {
 
     /// Returns whether a timestamp is further ahead of mesh time than the tolerated skew.
     pub(crate) const fn is_future(&self, timestamp: Timestamp) -> bool {
-        timestamp.hlc.ms() > self.time.0.saturating_add(CLOCK_SKEW_MS_MAX)
+        timestamp.hlc.ms() > self.time.0.saturating_add(millis(CLOCK_SKEW_MAX))
     }
 
     /// Returns whether a gateway that still lacks an op with this timestamp is catching up.
     pub(crate) const fn is_old(&self, timestamp: Timestamp) -> bool {
-        timestamp.hlc.ms() + CATCH_UP_LAG_MS < self.time.0
+        timestamp.hlc.ms() + millis(CATCH_UP_LAG) < self.time.0
     }
 
-    /// Returns the time `delay_ms` from now, with ±12.5 % jitter.
-    pub(crate) fn jittered_deadline(&mut self, delay_ms: u64) -> MonoTime {
+    /// Returns the time `delay` from now, with ±12.5 % jitter.
+    pub(crate) fn jittered_deadline(&mut self, delay: Duration) -> MonoTime {
+        let delay_ms = millis(delay);
         let range_ms = (delay_ms / 4).max(1);
         let jitter_ms = u64::from(self.rng.next_u32()) % range_ms;
         self.now.plus_ms(delay_ms - range_ms / 2 + jitter_ms)

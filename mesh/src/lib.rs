@@ -20,11 +20,13 @@
 //!
 //! # How replicas converge
 //!
-//! 1. **Push.** New ops go directly to every peer.
-//! 2. **Pull.** Peers periodically send each other their version vectors in *exchanges*, and request any ops that they
-//!    missed.
-//! 3. **Repair** (anti-entropy). When ops are not enough, a gateway compares its state with a peer, the *donor*, and
-//!    fetches the difference.
+//! 1. **Push** (`log/push.rs`). New ops go directly to every peer.
+//! 2. **Pull** (`log/pull.rs`). Peers periodically send each other their version vectors in *exchanges*, and request
+//!    any ops that they missed.
+//! 3. **Repair** (`repair/`), also known as anti-entropy. When ops are not enough, a gateway compares its state with a
+//!    peer, the *donor*, and fetches the difference.
+//!
+//! The example `anti_entropy` shows two nodes that diverge and converge.
 //!
 //! Links are reliable and ordered within each [traffic class](class::Class). A frame that cannot be delivered breaks
 //! the link, so the protocol never retransmits frames.
@@ -37,35 +39,31 @@
 //!
 //! Labels such as I9, P4 and R7 refer to the numbered invariants and rules in `gateway-plugin/docs/protocol.md`.
 
-mod bulk;
 pub mod class;
 mod clock;
 mod context;
-mod events;
+mod feeds;
 pub mod host;
-mod idle_placements;
 pub mod input;
 pub mod limits;
-mod listings;
-mod load;
-pub mod load_sample;
 mod log;
 mod members;
+pub mod mesh_event;
+pub mod net_config;
 pub mod node;
 mod node_config;
 mod observe;
 pub mod output;
-mod pace;
-mod pending;
 mod phase;
-mod registers;
 mod repair;
-pub mod settings;
-mod unlisted;
+mod reports;
+mod soft_state;
+pub mod subscriber;
+pub mod time;
 pub mod version_vector;
 mod wire;
 mod workers;
 
-pub use events::feed;
-pub use observe::{inspection, mesh_event, seeds, status, summary};
+pub use reports::{inspection, seeds, status, summary};
+pub use soft_state::load_sample;
 pub use wire::frame_kind;

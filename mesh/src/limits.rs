@@ -1,11 +1,15 @@
 //! The mesh's size limits, periods and timeouts. Relationships between them are checked at compile time.
 //!
-//! These limits keep every log, queue and frame bounded (I9). Constants with `MS` in their name are in milliseconds.
+//! These limits keep every log, queue and frame bounded (I9).
 //! See the [crate documentation](crate) for the terms used here.
+
+use std::time::Duration;
 
 use covey_crdt::limits::{
     HASHES_PER_OP_MAX, NAME_BYTES_MAX, OP_BYTES_MAX, RUN_BLOCKS_MAX, STORED_BLOCKS_MAX, WORKERS_MAX,
 };
+
+use crate::time::millis;
 
 // --- Frames ---
 
@@ -39,39 +43,39 @@ pub const SEQ_MAX: u64 = 1 << 52;
 // --- Periods ---
 
 /// How long new ops are batched before they are pushed.
-pub const PUSH_DELAY_MS: u64 = 2;
+pub const PUSH_DELAY: Duration = Duration::from_millis(2);
 /// The interval between exchanges with each peer while the replica is changing, with ±12.5 % jitter.
-pub const EXCHANGE_MS: u64 = 250;
+pub const EXCHANGE_PERIOD: Duration = Duration::from_millis(250);
 /// The interval for exchanges, summaries and maintenance on an idle node. A heartbeat may be half an interval late
 /// before its sender is considered unreachable.
-pub const HEARTBEAT_MS: u64 = 800;
-/// The exchange interval grows by [`EXCHANGE_MS`] each time the mesh grows by this many peers.
+pub const HEARTBEAT_PERIOD: Duration = Duration::from_millis(800);
+/// The exchange interval grows by [`EXCHANGE_PERIOD`] each time the mesh grows by this many peers.
 pub(crate) const EXCHANGE_PEERS: usize = 64;
 /// How often exchanges cover all feeds, including those that this gateway does not subscribe to.
-pub(crate) const ALL_FEEDS_PERIOD_MS: u64 = 10_000;
+pub(crate) const ALL_FEEDS_PERIOD: Duration = Duration::from_secs(10);
 /// Information that several peers repeat is sent less often each time the mesh grows by this many peers.
 pub const GROUP_PEERS: usize = 16;
 /// How often an active node checks its timeouts and runs other periodic work.
-pub const MAINTENANCE_MS: u64 = 100;
+pub const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
 /// The interval between summaries, with ±12.5 % jitter.
-pub const SUMMARY_MS: u64 = 1_000;
+pub const SUMMARY_PERIOD: Duration = Duration::from_secs(1);
 /// How often the node scans for idle placements and unlisted workers.
-pub(crate) const EXPIRY_PERIOD_MS: u64 = 5_000;
+pub(crate) const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
 /// The interval between routine anti-entropy sessions with a random peer (P13), with ±12.5 % jitter.
-pub const PERIODIC_REPAIR_MS: u64 = 60_000;
+pub const REPAIR_PERIOD: Duration = Duration::from_mins(1);
 
 // --- Logs ---
 
 /// How long to wait before pulling missing ops, in case their push is still in transit.
-pub(crate) const PULL_GRACE_MS: u64 = 60;
+pub(crate) const PULL_GRACE: Duration = Duration::from_millis(60);
 /// How long to wait before repeating a request that did not help, or two round trips if that is longer.
-pub const RETRY_MS: u64 = 400;
+pub const RETRY_TIMEOUT: Duration = Duration::from_millis(400);
 /// Another peer is asked if a pull stalls for this long, or for eight round trips if that is longer.
-pub(crate) const PULL_TIMEOUT_MS: u64 = 1_000;
+pub(crate) const PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A gateway that lacks ops of this age is catching up, and bandwidth then matters more than latency.
-pub(crate) const CATCH_UP_LAG_MS: u64 = 1_000;
+pub(crate) const CATCH_UP_LAG: Duration = Duration::from_secs(1);
 /// The longest time that one frame of bulk data may take to arrive. A slower link counts as stalled.
-pub(crate) const BULK_FRAME_MS_MAX: u64 = 30_000;
+pub(crate) const BULK_FRAME_TIME_MAX: Duration = Duration::from_secs(30);
 /// How many bytes of applied gateway ops are retained to serve pulls.
 pub const LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How many bytes of applied feed ops are retained to serve pulls.
@@ -79,13 +83,13 @@ pub const FEED_LOG_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How many evicted blocks the chain store keeps, in case ops in transit refer to them. A small store keeps fewer.
 pub const UNUSED_BLOCKS_MAX: u64 = 1 << 20;
 /// How long applied ops are retained, unless a peer is catching up.
-pub const LOG_AGE_MS: u64 = 120_000;
+pub const LOG_AGE_MAX: Duration = Duration::from_mins(2);
 /// The buffer size for received ops that cannot be applied yet. Gateway logs and feeds each have one buffer.
 pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of logs of each kind. Beyond this, logs known only from peers' reports are ignored.
 pub(crate) const LOGS_MAX: usize = 16_384;
 /// Held ops are dropped if their log makes no progress for this long, and no linked peer can fill its gap.
-pub(crate) const HELD_AGE_MS: u64 = 5_000;
+pub(crate) const HELD_AGE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of local events that are queued while the gateway joins.
 pub const WAITING_MAX: usize = 4_096;
 /// How many bytes of ops are queued for blocked peers.
@@ -104,24 +108,24 @@ pub const GATEWAYS_MAX: usize = 320;
 /// Maximum number of linked peers. Beyond this, the newest peers are refused.
 pub const PEERS_MAX: usize = GATEWAYS_MAX - 1;
 /// How long a gateway reports a full mesh after being refused. Long enough for two more connection attempts.
-pub(crate) const MESH_FULL_MS: u64 = 15_000;
+pub(crate) const MESH_FULL_TTL: Duration = Duration::from_secs(15);
 /// How long a gateway stays in status displays after it was last seen.
-pub const GONE_MS: u64 = 15 * 60_000;
+pub const GONE_AFTER: Duration = Duration::from_mins(15);
 /// How many departed gateways can be displayed in addition to a full mesh.
 pub(crate) const DEPARTED_GATEWAYS_MAX: usize = 256;
 /// How long a reading of a peer's clock stays valid.
-pub const CLOCK_READING_TTL_MS: u64 = 5_000;
+pub const CLOCK_READING_TTL: Duration = Duration::from_secs(5);
 /// Gateways whose mesh times differ by more than this are on different sides, rather than drifting apart.
-pub const TIME_TOLERANCE_MS: u64 = 250;
+pub const TIME_TOLERANCE: Duration = Duration::from_millis(250);
 /// Ops whose timestamps are further ahead of mesh time than this are held until their time arrives.
-pub const CLOCK_SKEW_MS_MAX: u64 = 2 * TIME_TOLERANCE_MS;
+pub const CLOCK_SKEW_MAX: Duration = TIME_TOLERANCE.saturating_mul(2);
 /// A gateway whose timestamps are further ahead than this after its mesh time stepped back discards its replica (R8).
 /// Otherwise, it waits for the time to catch up with them.
-pub const REPLICA_AHEAD_MS_MAX: u64 = 3_000;
+pub const REPLICA_AHEAD_MAX: Duration = Duration::from_secs(3);
 /// How long a joining gateway looks for peers before it becomes ready without any (R7).
-pub const JOIN_ALONE_AFTER_MS: u64 = 3_000;
+pub const JOIN_ALONE_AFTER: Duration = Duration::from_secs(3);
 /// How long a joining gateway waits before it becomes ready if all its peers are joining too (R7).
-pub const ALL_JOINING_MS: u64 = 1_000;
+pub const ALL_JOINING_WAIT: Duration = Duration::from_secs(1);
 
 // --- Repair ---
 
@@ -140,26 +144,26 @@ pub const WINDOW_WORKERS: usize = 1_024;
 /// How many repair sessions a donor serves concurrently. Only a joining gateway is admitted next to another session.
 pub const PERMITS_MAX: usize = 2;
 /// A receiver loses its permit if it sends no request for this long, or for eight round trips if that is longer.
-pub(crate) const PERMIT_IDLE_MS: u64 = 1_500;
+pub(crate) const PERMIT_IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The retry delay that a donor asks for when all its permits are taken.
-pub const PERMIT_RETRY_MS: u64 = 300;
+pub const PERMIT_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The longest retry delay that a receiver honours.
-pub(crate) const RETRY_AFTER_MS_MAX: u64 = 10_000;
+pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// A donor's rate limit for repair replies and state transfers together.
 pub const REPAIR_BYTES_PER_S: u64 = 32 * 1024 * 1024;
 /// A repair session is aborted if it stalls for this long, or for eight round trips if that is longer.
-pub const REPAIR_TIMEOUT_MS: u64 = 3_000;
+pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a dirty replica waits without progress before it assumes that the missing ops are lost (P6).
-pub const STUCK_MS: u64 = 5_000;
+pub const STUCK_AFTER: Duration = Duration::from_secs(5);
 
 // --- Workers ---
 
-/// How often a worker's boot ID may change within [`FLAP_WINDOW_MS`]. Further changes are ignored.
+/// How often a worker's boot ID may change within [`FLAP_WINDOW`]. Further changes are ignored.
 pub const FLAPS_MAX: usize = 4;
 /// The sliding window for [`FLAPS_MAX`].
-pub const FLAP_WINDOW_MS: u64 = 60_000;
+pub const FLAP_WINDOW: Duration = Duration::from_mins(1);
 /// A worker is never removed until nobody has listed it for this long, except by an operator (R5).
-pub const UNLISTED_MS: u64 = 60_000;
+pub const UNLISTED_GRACE: Duration = Duration::from_mins(1);
 /// A replica with more workers than this removes those that have been unlisted longest (R5).
 ///
 /// Gateways stop adding workers at half of [`WORKERS_MAX`], and this leaves room for a deployment below that. The limit
@@ -187,22 +191,22 @@ pub(crate) const PENDING_ROW_BYTES: usize = 16;
 // --- Feeds ---
 
 /// How long the standby waits for the publisher before publishing an op itself.
-pub const TAKEOVER_MS: u64 = 300;
+pub const TAKEOVER_DELAY: Duration = Duration::from_millis(300);
 /// The local subscriber starts a new generation if its ops cannot be applied for this long.
-pub(crate) const FEED_STUCK_MS: u64 = 2_000;
+pub(crate) const FEED_STUCK_AFTER: Duration = Duration::from_secs(2);
 /// How long a gateway must be ready and reachable before it can own feeds.
-pub const SETTLE_MS: u64 = 3_000;
+pub const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// How long a gateway stays subscribed after losing a feed, so that the new owner can fetch the subscriber's state.
-pub(crate) const LINGER_MS: u64 = 10_000;
+pub(crate) const LINGER_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of subscriptions that a gateway starts per maintenance round.
 pub(crate) const FEED_STARTS_MAX: usize = 16;
 /// A subscriber is considered stale if it has not reported for this long.
-pub(crate) const FEED_REPORT_TTL_MS: u64 = 2_000;
+pub(crate) const FEED_REPORT_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of unpublished local ops per feed.
 pub(crate) const UNPUBLISHED_MAX: usize = 8_192;
 /// The initial delay of the exponential backoff between generations that are opened to resolve conflicts.
-pub const CONFLICT_BACKOFF_MS: u64 = 5_000;
-/// How many times [`CONFLICT_BACKOFF_MS`] can double.
+pub const CONFLICT_BACKOFF: Duration = Duration::from_secs(5);
+/// How many times [`CONFLICT_BACKOFF`] can double.
 pub(crate) const CONFLICT_DOUBLINGS: u32 = 6;
 /// The maximum chunk size for state transfers.
 pub(crate) const TRANSFER_CHUNK_BYTES: usize = 96 * 1024;
@@ -211,7 +215,7 @@ pub(crate) const TRANSFERS_MAX: usize = 8;
 /// Maximum size of a state transfer.
 pub(crate) const TRANSFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A state transfer is aborted if it stalls for this long, or for eight round trips if that is longer.
-pub(crate) const TRANSFER_TIMEOUT_MS: u64 = 3_000;
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 // --- Summaries ---
 
@@ -242,7 +246,7 @@ pub const SUMMARY_TEXT_BYTES_MAX: usize = 256;
 pub const SUMMARY_FEEDS: usize = 128;
 /// How long a feed stays in the mesh view without being reported again. Applies to peers whose feeds span several
 /// summary frames.
-pub(crate) const FEED_ROW_TTL_MS: u64 = 3_000;
+pub(crate) const FEED_ROW_TTL: Duration = Duration::from_secs(3);
 
 /// Limits that the simulator can lower, so that a small cluster exercises the same code paths as a large one. Each
 /// field defaults to the linked constant.
@@ -253,7 +257,7 @@ pub struct Sizes {
     pub reply_bytes: usize,
     /// Bytes of retained ops: [`LOG_BYTES_MAX`].
     pub log_bytes: usize,
-    /// Age of retained ops in milliseconds: [`LOG_AGE_MS`].
+    /// Age of retained ops in milliseconds: [`LOG_AGE_MAX`].
     pub log_age_ms: u64,
     /// Evicted blocks in the chain store: [`UNUSED_BLOCKS_MAX`].
     pub unused_blocks: u64,
@@ -275,7 +279,7 @@ pub struct Sizes {
     pub permits: usize,
     /// The rate limit for repair replies: [`REPAIR_BYTES_PER_S`].
     pub repair_bytes_per_s: u64,
-    /// The interval between routine anti-entropy sessions: [`PERIODIC_REPAIR_MS`].
+    /// The interval between routine anti-entropy sessions in milliseconds: [`REPAIR_PERIOD`].
     pub periodic_repair_ms: u64,
     /// Linked peers: [`PEERS_MAX`].
     pub peers: usize,
@@ -316,7 +320,7 @@ impl Default for Sizes {
         Self {
             reply_bytes: REPLY_BYTES,
             log_bytes: LOG_BYTES_MAX,
-            log_age_ms: LOG_AGE_MS,
+            log_age_ms: millis(LOG_AGE_MAX),
             unused_blocks: UNUSED_BLOCKS_MAX,
             frame_bytes: FRAME_BYTES_TARGET,
             held_bytes: HELD_BYTES_MAX,
@@ -327,7 +331,7 @@ impl Default for Sizes {
             window_workers: WINDOW_WORKERS,
             permits: PERMITS_MAX,
             repair_bytes_per_s: REPAIR_BYTES_PER_S,
-            periodic_repair_ms: PERIODIC_REPAIR_MS,
+            periodic_repair_ms: millis(REPAIR_PERIOD),
             peers: PEERS_MAX,
         }
     }
@@ -361,7 +365,8 @@ const _: () = assert!(
 );
 const _: () = assert!(2 * REPLY_BYTES + 16 * WINDOW_WORKERS < FRAME_BYTES_MAX);
 const _: () = assert!(18 * BUCKETS_MAX + 28 < REPLY_BYTES);
-const _: () = assert!(PERMIT_IDLE_MS > 2 * RETRY_MS && PERMIT_IDLE_MS < REPAIR_TIMEOUT_MS);
+const _: () = assert!(millis(PERMIT_IDLE_TIMEOUT) > 2 * millis(RETRY_TIMEOUT));
+const _: () = assert!(millis(PERMIT_IDLE_TIMEOUT) < millis(REPAIR_TIMEOUT));
 const _: () = assert!(LOADS_PER_FRAME * (NAME_BYTES_MAX + 56) < FRAME_BYTES_MAX / 2);
 
 // A push fits in a frame even if each of its parts ends with an item of the maximum size. The extra eighth covers the

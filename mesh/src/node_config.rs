@@ -1,5 +1,7 @@
 //! The identity and protocol settings that a node is created with.
 
+use std::time::Duration;
+
 use covey_crdt::id::{GatewayName, ZoneName};
 use covey_crdt::keyspace::HashKeyId;
 
@@ -17,8 +19,8 @@ pub struct NodeConfig {
     /// Block size for text prompts, in bytes. Gateways with different block sizes cannot use each other's text
     /// coverage.
     pub block_bytes: u32,
-    /// How long a placement lasts without being reused, in milliseconds.
-    pub placement_ttl_ms: u64,
+    /// How long a placement lasts without being reused.
+    pub placement_ttl: Duration,
     /// Whether the node should wait for peers at startup. If not, it is ready immediately.
     pub expect_peers: bool,
 }
@@ -33,7 +35,7 @@ impl NodeConfig {
             zone: None,
             key_id: HashKeyId(0),
             block_bytes: 256,
-            placement_ttl_ms: 3_600_000,
+            placement_ttl: Duration::from_hours(1),
             expect_peers: false,
         }
     }

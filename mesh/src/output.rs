@@ -8,9 +8,9 @@ use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::timestamp::MeshMs;
 
 use crate::class::Class;
-use crate::events::feed::Role;
 use crate::input::{Load, PendingHashes, Register};
-use crate::observe::mesh_event::MeshEvent;
+use crate::mesh_event::MeshEvent;
+use crate::subscriber::Role;
 
 /// Why a node needs a new replica ID.
 ///

@@ -10,8 +10,6 @@
 //!
 //! Each change is numbered with a local *version*, so that a peer can be sent only the entries that changed since its
 //! last update. The vector's hash is the sum of its entries' hashes, and is maintained incrementally.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{ReplicaId, WorkerId};

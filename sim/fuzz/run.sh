@@ -16,7 +16,7 @@ sources() {
     edit) echo gateway-plugin/gateway/src/proxy/rules.rs ;;
     ext_proc) echo gateway-plugin/gateway/src/picker gateway-plugin/gateway/src/http/headers.rs ;;
     kv_events) echo gateway-plugin/events/src/decode.rs ;;
-    mesh) echo mesh/src/wire.rs ;;
+    mesh) echo mesh/src/wire/mod.rs ;;
     path) echo gateway-plugin/gateway/src/http/routes.rs ;;
     probes) echo gateway-plugin/src/runtime/probes ;;
     request | tokenizer) echo gateway-plugin/prompt/src/request ;;

@@ -1,6 +1,6 @@
 //! The wire format for the ops in a gateway's log.
 //!
-//! An op consists of its timestamp, a one-byte type tag, and the fields for that type. A *touch* records that a prompt
+//! An op consists of its timestamp, a one-byte type tag, and the fields for that type. A *placement* records that a prompt
 //! was placed on a worker, a *watermark* op evicts old blocks, and a *worker* op updates a worker's record.
 
 use super::bytes::{ByteReader, ByteWriter, DecodeError, Decoded};
@@ -8,36 +8,40 @@ use super::names::{ReadNames, WriteNames};
 use super::record::{read_capacity_and_meta, write_capacity_and_meta};
 use crate::id::ReplicaId;
 use crate::limits::OP_BYTES_MAX;
-use crate::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
+use crate::op::{Op, Placement, WatermarkRaise, WorkerUpdate};
 
-const TAG_TOUCH: u8 = 1;
+const TAG_PLACEMENT: u8 = 1;
 const TAG_WATERMARK: u8 = 2;
 const TAG_WORKER: u8 = 3;
-/// A touch that also carries a non-zero `prompt_blocks` count.
-const TAG_PROMPT_TOUCH: u8 = 4;
+/// A placement that also carries a non-zero `prompt_blocks` count.
+const TAG_PROMPT_PLACEMENT: u8 = 4;
 
-/// The encoded size of a touch or watermark op, excluding its strings and `prompt_blocks`.
+/// The encoded size of a placement or watermark op, excluding its strings and `prompt_blocks`.
 const FIXED_BYTES: usize = 83;
 
 /// Encodes an op.
 #[must_use]
 pub fn encode_op(op: &Op) -> Vec<u8> {
     // Logs retain the returned buffer, so compute its size up front to avoid wasting memory.
-    let has_prompt = matches!(op, Op::Touch(touch) if touch.prompt_blocks > 0);
+    let has_prompt = matches!(op, Op::Placement(placement) if placement.prompt_blocks > 0);
     let prompt_bytes = usize::from(has_prompt) * size_of::<u32>();
     let mut writer = ByteWriter::with_capacity(FIXED_BYTES + prompt_bytes + text_bytes(op));
 
     writer.timestamp(op.timestamp());
     match op {
-        Op::Touch(touch) => {
-            if touch.prompt_blocks == 0 {
-                writer.u8(TAG_TOUCH);
+        Op::Placement(placement) => {
+            if placement.prompt_blocks == 0 {
+                writer.u8(TAG_PLACEMENT);
             } else {
-                writer.u8(TAG_PROMPT_TOUCH);
-                writer.u32(touch.prompt_blocks);
+                writer.u8(TAG_PROMPT_PLACEMENT);
+                writer.u32(placement.prompt_blocks);
             }
-            writer.holder(&touch.worker, &touch.incarnation, &touch.keyspace);
-            writer.tip(touch.tip);
+            writer.holder(
+                &placement.worker,
+                &placement.incarnation,
+                &placement.keyspace,
+            );
+            writer.tip(placement.tip);
         }
         Op::Watermark(raise) => {
             writer.u8(TAG_WATERMARK);
@@ -57,7 +61,7 @@ pub fn encode_op(op: &Op) -> Vec<u8> {
 /// Returns the total length of the op's worker name, boot ID and model name.
 fn text_bytes(op: &Op) -> usize {
     let (incarnation, model) = match op {
-        Op::Touch(Touch {
+        Op::Placement(Placement {
             incarnation,
             keyspace,
             ..
@@ -95,16 +99,20 @@ fn read_op(reader: &mut ByteReader<'_>) -> Decoded<Op> {
     let invalid_op = reader.error_here();
 
     match reader.u8()? {
-        tag @ (TAG_TOUCH | TAG_PROMPT_TOUCH) => {
-            let prompt_blocks = if tag == TAG_TOUCH { 0 } else { reader.u32()? };
+        tag @ (TAG_PLACEMENT | TAG_PROMPT_PLACEMENT) => {
+            let prompt_blocks = if tag == TAG_PLACEMENT {
+                0
+            } else {
+                reader.u32()?
+            };
             let (worker, incarnation, keyspace) = reader.holder()?;
             let tip = reader.placed_tip()?;
 
             // The prompt is a prefix of the placed chain, and a count of 0 must use the plain tag.
-            if tag == TAG_PROMPT_TOUCH && !(1..=tip.depth).contains(&prompt_blocks) {
+            if tag == TAG_PROMPT_PLACEMENT && !(1..=tip.depth).contains(&prompt_blocks) {
                 return Err(invalid_op);
             }
-            Ok(Op::Touch(Touch {
+            Ok(Op::Placement(Placement {
                 worker,
                 keyspace,
                 incarnation,

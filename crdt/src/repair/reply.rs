@@ -24,7 +24,7 @@ pub(crate) struct HolderSlice {
     pub(crate) incarnation: Incarnation,
     /// The holder's eviction watermark, which is merged before the segments.
     pub(crate) watermark: Watermark,
-    /// Each segment's timestamp and deepest block. Merging a segment touches its whole chain from the root. The
+    /// Each segment's timestamp and deepest block. Merging a segment places its whole chain from the root. The
     /// coverage is thus always prefix-closed, and becomes exact once the newer segments have been merged too.
     pub(crate) segments: Vec<(Timestamp, Tip)>,
 }

@@ -2,7 +2,7 @@
 //! evicting them.
 //!
 //! A profile is computed from the placed coverage of one cache (a *holder*). That coverage consists of *segments*:
-//! consecutive blocks that were last *touched* by the same request. Profiles depend on the order in which ops arrive,
+//! consecutive blocks that were last placed by the same request. Profiles depend on the order in which ops arrive,
 //! so they are neither replicated nor included in digests.
 
 use crate::limits::CAPACITY_BLOCKS_UNKNOWN;
@@ -10,7 +10,7 @@ use crate::timestamp::Timestamp;
 
 /// How many profiles are computed while a whole cache's worth of blocks is added, reused or removed.
 const PROFILES_PER_TURNOVER: u64 = 32;
-/// Computing a profile visits every segment. Each touch or segment removal pays for this many visits, which keeps the
+/// Computing a profile visits every segment. Each placement or segment removal pays for this many visits, which keeps the
 /// amortized cost at O(1).
 const SEGMENTS_PER_UPDATE: u64 = 32;
 /// Reuse ages are capped at this value, to limit the effect of a clock that jumps forward.
@@ -26,7 +26,7 @@ pub struct AgeProfile {
     /// Quantiles of the blocks' last use, in Unix milliseconds. The blocks are divided into equal slices, least
     /// recently used first, and each entry is the median of one slice.
     pub used_ms: [u64; Self::SLICES],
-    /// Time of the latest touch, in Unix milliseconds.
+    /// Time of the latest placement, in Unix milliseconds.
     pub newest_ms: u64,
     /// Statistics on the blocks that were reused since the previous profile.
     pub reuses: Reuses,
@@ -37,7 +37,7 @@ impl AgeProfile {
     pub const SLICES: usize = 16;
 }
 
-/// Statistics on reused blocks. A block's age at reuse is the time since its previous touch.
+/// Statistics on reused blocks. A block's age at reuse is the time since its previous placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reuses {
     /// Sum of the ages, in milliseconds.
@@ -51,7 +51,7 @@ pub struct Reuses {
 pub(super) struct AgeTracker {
     /// The number of blocks added, reused or removed.
     blocks: u64,
-    /// The number of touches and segment removals.
+    /// The number of placements and segment removals.
     updates: u64,
     reuses: Reuses,
 }
@@ -69,7 +69,7 @@ impl AgeTracker {
         self.blocks = self.blocks.saturating_add(blocks as u64);
     }
 
-    /// Counts touches or removed segments.
+    /// Counts placements or removed segments.
     pub(super) const fn count_updates(&mut self, updates: usize) {
         self.updates = self.updates.saturating_add(updates as u64);
     }

@@ -13,6 +13,7 @@
 
 pub(crate) mod address;
 pub(crate) mod ages;
+pub(crate) mod applied_placement;
 pub mod chain;
 pub(crate) mod expanded;
 pub(crate) mod feed;
@@ -27,5 +28,4 @@ pub(crate) mod shared;
 pub(crate) mod stored;
 pub(crate) mod stored_set;
 mod tombstones;
-pub(crate) mod touched;
 pub(crate) mod worker;

@@ -2,7 +2,7 @@
 //!
 //! # Model
 //!
-//! The state is a map from blocks to last-use timestamps, plus an eviction *watermark*. A request *touches* every block
+//! The state is a map from blocks to last-use timestamps, plus an eviction *watermark*. A request *places* every block
 //! in its prompt's chain, from the root to the tip. Merging takes the maximum of each timestamp and of the watermarks.
 //!
 //! Blocks are ranked by `(timestamp, −depth)`, and a block is covered only while it ranks above the watermark. When
@@ -10,11 +10,11 @@
 //!
 //! - With a fixed capacity, the coverage is exactly the most recently used blocks that fit (I2).
 //! - Timestamps never increase with depth, so a covered block's prefix is always covered too (I3).
-//! - The watermark never falls (I4), so a late or duplicate touch cannot bring an evicted block back (I5).
+//! - The watermark never falls (I4), so a late or duplicate placement cannot bring an evicted block back (I5).
 //!
 //! # Representation
 //!
-//! The blocks that carry the same touch's timestamp are consecutive, and form a *segment*. For example, touching
+//! The blocks that carry the same placement's timestamp are consecutive, and form a *segment*. For example, placing
 //! `A B C D` at time 1 and then `A B X` at time 2 leaves two segments:
 //!
 //! ```text
@@ -22,9 +22,9 @@
 //!     └── X          time 2: A B X
 //! ```
 //!
-//! Segments are sorted by timestamp, for eviction. *Marks* index the same information by location, for touches. The
+//! Segments are sorted by timestamp, for eviction. *Marks* index the same information by location, for placements. The
 //! chain store divides chains into *runs* of consecutive blocks, and a run's marks record where its timestamps change.
-//! Touches, evictions and digest updates thus cost O(segments changed), not O(blocks).
+//! Placements, evictions and digest updates thus cost O(segments changed), not O(blocks).
 //!
 //! # Duplicate timestamps
 //!
@@ -82,7 +82,7 @@ impl SegmentEntry {
 /// A segment's timestamp and the path ID of its tip.
 type SegmentKey = (Timestamp, PathId);
 
-/// States that a run's blocks after the previous mark, up to and including depth `end`, were last touched at
+/// States that a run's blocks after the previous mark, up to and including depth `end`, were last placed at
 /// `timestamp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
@@ -93,7 +93,7 @@ struct Mark {
 /// The segments that share one timestamp. There is more than one only if a gateway was cloned (P16).
 type Segments = SmallVec<[Segment; 1]>;
 
-/// An older segment that lost its leading blocks to a newer touch.
+/// An older segment that lost its leading blocks to a newer placement.
 #[derive(Clone, Copy, Debug)]
 struct ShortenedSegment {
     timestamp: Timestamp,
@@ -141,7 +141,7 @@ impl Placed {
     ///
     /// Blocks that already have a newer timestamp keep it. Blocks that would rank at or below the watermark are
     /// ignored.
-    pub(crate) fn touch(
+    pub(crate) fn place(
         &mut self,
         shared: &mut Shared,
         end: BlockRef,
@@ -174,7 +174,7 @@ impl Placed {
             self.shorten_segment(&shared.chains, older.timestamp, older.new_start);
         }
         let mut segments = if self.newest() < Some(timestamp) {
-            // Fast path: this is the newest touch, so no existing segment shares its timestamp.
+            // Fast path: this is the newest placement, so no existing segment shares its timestamp.
             Segments::new()
         } else {
             self.take_segments(timestamp)
@@ -191,7 +191,7 @@ impl Placed {
         Merged::Changed
     }
 
-    /// Updates the marks for a touch, run by run from `end` towards the root. Returns the depth of the first block
+    /// Updates the marks for a placement, run by run from `end` towards the root. Returns the depth of the first block
     /// whose timestamp changed, or `None` if nothing changed.
     fn mark_chain(
         &mut self,
@@ -209,7 +209,7 @@ impl Placed {
             first_changed = Some(unchanged_depth + 1);
             cursor = shared.chains.parent(cursor.run);
 
-            // If the run starts with blocks that are at least as recent as the touch, so are all their ancestors.
+            // If the run starts with blocks that are at least as recent as the placement, so are all their ancestors.
             if unchanged_depth > cursor.depth {
                 break;
             }
@@ -231,7 +231,7 @@ impl Placed {
         let run_start = shared.chains.start(end.run);
         let marks = self.marks.entry(end.run).or_default();
 
-        // Skip the leading blocks that are at least as recent as this touch.
+        // Skip the leading blocks that are at least as recent as this placement.
         let first_older = marks.partition_point(|mark| mark.timestamp >= timestamp);
         let unchanged_depth = marks[..first_older]
             .last()
@@ -241,7 +241,7 @@ impl Placed {
         }
         let covered_depth = marks.last().map_or(run_start, |mark| mark.end);
 
-        // Where the touch overlaps an older mark, it reuses cached blocks and takes them from that mark's segment.
+        // Where the placement overlaps an older mark, it reuses cached blocks and takes them from that mark's segment.
         let mut overlap_start = unchanged_depth;
         for mark in &marks[first_older..] {
             let overlap_end = mark.end.min(end.depth);
@@ -264,7 +264,7 @@ impl Placed {
             }
         }
 
-        // Replace the marks that the touch fully overlaps, including one with the same timestamp from another chain.
+        // Replace the marks that the placement fully overlaps, including one with the same timestamp from another chain.
         marks.retain(|mark| mark.timestamp > timestamp || mark.end > end.depth);
         let index = marks.partition_point(|mark| mark.timestamp > timestamp);
         marks.insert(
@@ -425,7 +425,7 @@ impl Placed {
             !is_prefix
         });
 
-        // Each segment starts after the blocks that belong to newer touches or to segments with larger path IDs.
+        // Each segment starts after the blocks that belong to newer placements or to segments with larger path IDs.
         for index in 0..segments.len() {
             let Segment { end, timestamp, .. } = segments[index];
             let mut start = self.first_depth_not_newer(chains, end, timestamp);
@@ -436,7 +436,7 @@ impl Placed {
         }
     }
 
-    /// Returns the depth of the first block on the path to `end` that has not been touched after `timestamp`.
+    /// Returns the depth of the first block on the path to `end` that has not been placed after `timestamp`.
     fn first_depth_not_newer(&self, chains: &Chains, end: BlockRef, timestamp: Timestamp) -> u32 {
         for block in chains.ascend(end) {
             let Some(marks) = self.marks.get(&block.run) else {
@@ -555,7 +555,7 @@ impl Placed {
     }
 }
 
-/// LRU eviction. The outcome depends only on the set of touches and not on their order, so all replicas evict the same
+/// LRU eviction. The outcome depends only on the set of placements and not on their order, so all replicas evict the same
 /// blocks without coordination.
 impl Placed {
     /// Raises the watermark, and evicts all blocks that rank at or below it.

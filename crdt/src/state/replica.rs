@@ -3,7 +3,7 @@
 //! A replica consumes ops and repair replies, and emits [`Change`]s for the router's read index. For each worker, it
 //! keeps a record and two kinds of *coverage*, which say what the worker's caches (its *holders*) contain:
 //!
-//! - *Placed* coverage is an LRU model. Each routed request *touches* its prompt's chain of blocks, and blocks at or
+//! - *Placed* coverage is an LRU model. Each routed request *places* its prompt's chain of blocks, and blocks at or
 //!   below a rising *watermark* are evicted.
 //! - *Stored* coverage mirrors the engine's KV events, which arrive as a strictly ordered *feed* of ops.
 //!
@@ -19,6 +19,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::address::{BlockRef, Tip};
+use super::applied_placement::AppliedPlacement;
 use super::chain::{ChainChunk, Chains, Merge, TooDeep};
 use super::feed::FeedState;
 use super::names::holder_hash;
@@ -27,7 +28,6 @@ use super::record::WorkerRecord;
 use super::shared::{Counts, Shared};
 use super::stored::{FeedGap, StoredOp};
 use super::tombstones::Tombstones;
-use super::touched::Touched;
 use super::worker::{Totals, Worker};
 use crate::change::Change;
 use crate::digest::Digest;
@@ -38,7 +38,7 @@ use crate::lane::LaneId;
 use crate::lattice::Merged;
 use crate::limits::WORKERS_MAX;
 use crate::mutant;
-use crate::op::{Op, Touch, WatermarkRaise};
+use crate::op::{Op, Placement, WatermarkRaise};
 use crate::table::SortedTable;
 use crate::timestamp::{Timestamp, Watermark};
 
@@ -67,11 +67,11 @@ impl Replica {
     /// [`ApplyError::Unresolved`] if the op refers to a chain that is not stored.
     pub fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
         let merged = match op {
-            Op::Touch(touch) => match self.shared.chains.resolve(touch.tip) {
-                Some(end) => self.apply_touch(touch, end),
+            Op::Placement(placement) => match self.shared.chains.resolve(placement.tip) {
+                Some(end) => self.apply_placement(placement, end),
                 // Peers may have discarded this chain too, so do not wait for it.
-                None if self.is_obsolete(touch) => Merged::Unchanged,
-                None => return Err(ApplyError::Unresolved(touch.tip)),
+                None if self.is_obsolete(placement) => Merged::Unchanged,
+                None => return Err(ApplyError::Unresolved(placement.tip)),
             },
             Op::Watermark(raise) => self.apply_watermark(raise),
             Op::Worker(update) => {
@@ -87,24 +87,24 @@ impl Replica {
         Ok(merged)
     }
 
-    /// Returns whether a touch can have no effect, regardless of its chain: either it is for an older incarnation (R1),
+    /// Returns whether a placement can have no effect, regardless of its chain: either it is for an older incarnation (R1),
     /// or it is older than the eviction watermark.
-    fn is_obsolete(&self, touch: &Touch) -> bool {
-        self.workers.get(&touch.worker).is_some_and(|worker| {
-            worker.supersedes(&touch.incarnation) || worker.is_below_watermark(touch)
+    fn is_obsolete(&self, placement: &Placement) -> bool {
+        self.workers.get(&placement.worker).is_some_and(|worker| {
+            worker.supersedes(&placement.incarnation) || worker.is_below_watermark(placement)
         })
     }
 
-    /// Applies a touch whose chain ends at the block `end`. If the coverage changes, also emits [`Change::Touched`] for
+    /// Applies a placement whose chain ends at the block `end`. If the coverage changes, also emits [`Change::Placement`] for
     /// traffic statistics.
-    fn apply_touch(&mut self, touch: &Touch, end: BlockRef) -> Merged {
+    fn apply_placement(&mut self, placement: &Placement, end: BlockRef) -> Merged {
         self.update_placed(
-            &touch.worker,
-            &touch.keyspace,
-            &touch.incarnation,
+            &placement.worker,
+            &placement.keyspace,
+            &placement.incarnation,
             |placed, shared| {
                 let held_blocks = placed.covered_prefix_len(&shared.chains, end);
-                let merged = placed.touch(shared, end, touch.timestamp);
+                let merged = placed.place(shared, end, placement.timestamp);
 
                 if merged == Merged::Changed {
                     let chains = &shared.chains;
@@ -112,15 +112,15 @@ impl Replica {
                         let depths = chains.start(last_block.run)..last_block.depth;
                         (depths, chains.shared_hashes(last_block.run))
                     });
-                    let touched = Touched::new(touch, runs, held_blocks);
-                    shared.changes.push(Change::Touched(Box::new(touched)));
+                    let applied = AppliedPlacement::new(placement, runs, held_blocks);
+                    shared.changes.push(Change::Placement(Box::new(applied)));
                 }
                 merged
             },
         )
     }
 
-    /// Records that a worker used the chain up to `end` at `timestamp`. Unlike a [`Touch`] op, this does not count
+    /// Records that a worker used the chain up to `end` at `timestamp`. Unlike a [`Placement`] op, this does not count
     /// towards traffic statistics.
     pub fn place(
         &mut self,
@@ -131,7 +131,7 @@ impl Replica {
         timestamp: Timestamp,
     ) -> Merged {
         self.update_placed(worker, keyspace, incarnation, |placed, shared| {
-            placed.touch(shared, end, timestamp)
+            placed.place(shared, end, timestamp)
         })
     }
 

@@ -25,7 +25,7 @@ use crate::lane::LaneId;
 use crate::lattice::{Lattice, Merged};
 use crate::limits::KEYSPACES_PER_WORKER_MAX;
 use crate::mutant;
-use crate::op::Touch;
+use crate::op::Placement;
 use crate::timestamp::{Timestamp, Watermark};
 
 /// A worker's placed coverage in one keyspace.
@@ -230,10 +230,11 @@ impl Worker {
     }
 
     /// Returns whether a placement is older than the eviction watermark, and so has no effect regardless of its chain.
-    pub(crate) fn is_below_watermark(&self, touch: &Touch) -> bool {
-        let holder = self.holders.get(&touch.keyspace, LaneId::PLAIN);
-        self.record.incarnation == touch.incarnation
-            && holder.is_some_and(|holder| touch.timestamp < holder.placed.watermark().timestamp)
+    pub(crate) fn is_below_watermark(&self, placement: &Placement) -> bool {
+        let holder = self.holders.get(&placement.keyspace, LaneId::PLAIN);
+        self.record.incarnation == placement.incarnation
+            && holder
+                .is_some_and(|holder| placement.timestamp < holder.placed.watermark().timestamp)
     }
 
     /// Updates one holder after the chain store has merged the run of blocks `from` into its parent run `into`. The

@@ -104,7 +104,7 @@ impl Mirror {
                 assert_ne!(before, blocks, "a change without effect");
             }
             Change::Expired { .. } => {}
-            Change::Touched(touched) => assert!(touched.held_blocks <= touched.blocks()),
+            Change::Placement(placement) => assert!(placement.held_blocks <= placement.blocks()),
             Change::Ages { slot, .. } => assert!(self.holders.contains_key(&slot)),
             Change::Worker(view) => {
                 let before = self

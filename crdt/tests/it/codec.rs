@@ -12,14 +12,14 @@ use covey_crdt::codec::{
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::limits::CHAIN_BLOCKS_MAX;
-use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
+use covey_crdt::op::{Op, Placement, WatermarkRaise, WorkerUpdate};
 use covey_crdt::repair::{DiffRequest, ReplySizes, Walk, WalkSizes};
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{LruRank, Timestamp};
 use proptest::prelude::*;
 
 use crate::generate::{self, TIGHT, incarnation, keyspace, meta, replica_id, timestamp, worker};
-use crate::hazards::{apply, touch};
+use crate::hazards::{apply, placement};
 
 const WALK: WalkSizes = WalkSizes {
     window_workers: 1_024,
@@ -294,7 +294,7 @@ fn golden_ops() -> Vec<Op> {
         },
     );
     let (worker, keyspace, incarnation) = (worker(1), keyspace(1), incarnation(3));
-    let touch = Touch {
+    let placement = Placement {
         worker: worker.clone(),
         keyspace: Arc::clone(&keyspace),
         incarnation: incarnation.clone(),
@@ -327,7 +327,7 @@ fn golden_ops() -> Vec<Op> {
         timestamp: at,
     };
     vec![
-        Op::Touch(touch),
+        Op::Placement(placement),
         Op::Watermark(raise),
         Op::Worker(update),
         Op::Worker(removal),
@@ -336,15 +336,18 @@ fn golden_ops() -> Vec<Op> {
 
 #[test]
 fn a_placement_keeps_its_prompt_blocks_unless_they_exceed_its_chain() {
-    let Op::Touch(touch) = golden_ops().remove(0) else {
+    let Op::Placement(placement) = golden_ops().remove(0) else {
         panic!("the first op is a placement");
     };
-    for (prompt_blocks, is_valid) in [(touch.tip.depth, true), (touch.tip.depth + 1, false)] {
-        let op = Op::Touch(Touch {
+    for (prompt_blocks, is_valid) in [
+        (placement.tip.depth, true),
+        (placement.tip.depth + 1, false),
+    ] {
+        let op = Op::Placement(Placement {
             prompt_blocks,
-            ..touch.clone()
+            ..placement.clone()
         });
-        let decoded = decode_op(&encode_op(&op), touch.timestamp.replica_id);
+        let decoded = decode_op(&encode_op(&op), placement.timestamp.replica_id);
         assert_eq!(decoded.ok(), is_valid.then_some(op));
     }
 }
@@ -369,12 +372,12 @@ fn golden_chunks() -> Vec<ChainChunk> {
 /// Returns the messages of a session in which all kinds of rows occur.
 fn golden_repair() -> Vec<(String, Vec<u8>)> {
     let old = [
-        touch(&[1, 2, 3], timestamp(10, 0, 0)),
-        touch(&[1, 4], timestamp(20, 0, 1)),
+        placement(&[1, 2, 3], timestamp(10, 0, 0)),
+        placement(&[1, 4], timestamp(20, 0, 1)),
     ];
     let new = [
-        touch(&[1, 2, 3, 5], timestamp(30, 0, 2)),
-        touch(&[7], timestamp(40, 0, 0)),
+        placement(&[1, 2, 3, 5], timestamp(30, 0, 2)),
+        placement(&[7], timestamp(40, 0, 0)),
     ];
     let mut donor = replica_of(old.iter().chain(&new));
     for op in golden_ops()

@@ -149,8 +149,8 @@ fn op(
                 ..Removed::from_suffix(&path(*block), 0)
             })
             .collect();
-        let touched = !added.is_empty() || !removed.is_empty();
-        touched.then(|| StoredLane {
+        let placement = !added.is_empty() || !removed.is_empty();
+        placement.then(|| StoredLane {
             keyspace: keyspace(0),
             lane: LaneId(lane),
             added,
@@ -264,7 +264,7 @@ impl Mirror {
             }
             Change::Worker(_)
             | Change::Ages { .. }
-            | Change::Touched(_)
+            | Change::Placement(_)
             | Change::Expired { .. }
             | Change::Span { .. }
             | Change::Layout { .. }

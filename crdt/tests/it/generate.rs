@@ -12,7 +12,7 @@ use covey_crdt::chain::Tip;
 use covey_crdt::hash::{BlockHash, BlockHasher, HashKey};
 use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
-use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
+use covey_crdt::op::{Op, Placement, WatermarkRaise, WorkerUpdate};
 use covey_crdt::timestamp::{Hlc, LruRank, MeshMs, Timestamp, Watermark};
 use covey_crdt::worker::WorkerMeta;
 use proptest::prelude::*;
@@ -30,7 +30,7 @@ pub(crate) struct Shape {
     /// The largest capacity that a worker update may set. A block has either 16 tokens or 32 bytes.
     pub(crate) capacity_tokens_max: u64,
     pub(crate) naming: Naming,
-    /// Whether some touches reuse an earlier timestamp with another chain, as a cloned gateway does (P16).
+    /// Whether some placements reuse an earlier timestamp with another chain, as a cloned gateway does (P16).
     pub(crate) is_cloned: bool,
 }
 
@@ -87,18 +87,18 @@ pub(crate) const LONG_CLONED: Shape = Shape {
     ..LONG
 };
 
-/// The kind of an op. Indices refer to earlier touches.
+/// The kind of an op. Indices refer to earlier placements.
 #[derive(Clone, Debug)]
 enum ActionKind {
     /// A fresh chain.
-    Touch(Vec<u8>),
-    /// An earlier touch's chain, truncated to `keep` blocks and then extended.
+    Placement(Vec<u8>),
+    /// An earlier placement's chain, truncated to `keep` blocks and then extended.
     Again {
         earlier: prop::sample::Index,
         keep: u32,
         more: Vec<u8>,
     },
-    /// A watermark at an earlier touch's timestamp, which evicts its blocks from `depth` on.
+    /// A watermark at an earlier placement's timestamp, which evicts its blocks from `depth` on.
     Watermark {
         earlier: prop::sample::Index,
         depth: u32,
@@ -119,7 +119,7 @@ struct Action {
     keyspace: usize,
     incarnation: usize,
     wait_ms: u64,
-    /// Reuses the timestamp of an earlier touch.
+    /// Reuses the timestamp of an earlier placement.
     reuse: Option<prop::sample::Index>,
     kind: ActionKind,
 }
@@ -165,7 +165,7 @@ fn action_kind(shape: Shape) -> impl Strategy<Value = ActionKind> {
         });
 
     prop_oneof![
-        8 => letters(shape.chain_blocks_max).prop_map(ActionKind::Touch),
+        8 => letters(shape.chain_blocks_max).prop_map(ActionKind::Placement),
         8 => again,
         2 => watermark,
         1 => Just(ActionKind::Reset),
@@ -299,8 +299,8 @@ struct HistoryBuilder {
     naming: Naming,
     clocks: Vec<Hlc>,
     wall_clocks_ms: Vec<u64>,
-    /// The timestamp and prompt of every touch so far.
-    touched: Vec<(Timestamp, Vec<u8>)>,
+    /// The timestamp and prompt of every placement so far.
+    placed: Vec<(Timestamp, Vec<u8>)>,
     entries: Vec<Entry>,
 }
 
@@ -313,7 +313,7 @@ impl History {
                 .map(|(skew, counter)| Hlc::new(1_000 + skew, *counter))
                 .collect(),
             wall_clocks_ms: clocks.iter().map(|(skew, _)| 1_000 + skew).collect(),
-            touched: Vec::new(),
+            placed: Vec::new(),
             entries: Vec::new(),
         };
         for action in actions {
@@ -352,7 +352,7 @@ impl HistoryBuilder {
             .map_or(fresh, |(timestamp, _)| *timestamp);
 
         match &action.kind {
-            ActionKind::Touch(letters) => self.touch(action, timestamp, letters.clone()),
+            ActionKind::Placement(letters) => self.placement(action, timestamp, letters.clone()),
             ActionKind::Again {
                 earlier,
                 keep,
@@ -363,18 +363,18 @@ impl HistoryBuilder {
                     .map_or_else(|| vec![0], |(_, letters)| letters.clone());
                 letters.truncate((*keep as usize).max(1));
                 letters.extend_from_slice(more);
-                self.touch(action, timestamp, letters);
+                self.placement(action, timestamp, letters);
             }
             ActionKind::Watermark { earlier, depth } => {
-                let touched_at = self
+                let placed_at = self
                     .earlier(*earlier)
-                    .map_or(timestamp, |(touched_at, _)| *touched_at)
+                    .map_or(timestamp, |(placed_at, _)| *placed_at)
                     .min(timestamp);
                 self.watermark(
                     action,
                     timestamp,
                     LruRank {
-                        timestamp: touched_at,
+                        timestamp: placed_at,
                         depth: *depth,
                     },
                 );
@@ -396,14 +396,14 @@ impl HistoryBuilder {
         }
     }
 
-    /// Picks one of the earlier touches, if there are any.
+    /// Picks one of the earlier placements, if there are any.
     fn earlier(&self, index: prop::sample::Index) -> Option<&(Timestamp, Vec<u8>)> {
-        (!self.touched.is_empty()).then(|| index.get(&self.touched))
+        (!self.placed.is_empty()).then(|| index.get(&self.placed))
     }
 
-    fn touch(&mut self, action: &Action, timestamp: Timestamp, letters: Vec<u8>) {
+    fn placement(&mut self, action: &Action, timestamp: Timestamp, letters: Vec<u8>) {
         let chain = hash_blocks(self.naming, &letters);
-        let op = Op::Touch(Touch {
+        let op = Op::Placement(Placement {
             worker: worker(action.worker),
             keyspace: keyspace(action.keyspace),
             incarnation: incarnation(action.incarnation),
@@ -411,7 +411,7 @@ impl HistoryBuilder {
             prompt_blocks: 0,
             timestamp,
         });
-        self.touched.push((timestamp, letters));
+        self.placed.push((timestamp, letters));
         self.push(op, &chain);
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
-use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
+use covey_crdt::op::{Op, Placement, WatermarkRaise, WorkerUpdate};
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
 
@@ -11,9 +11,9 @@ use crate::changes::Mirror;
 use crate::generate::{incarnation, keyspace, replica_id, timestamp, tip, worker};
 use crate::reference::{Entry, expected};
 
-pub(crate) fn touch_of(incarnation_nth: usize, blocks: &[u64], at: Timestamp) -> Entry {
+pub(crate) fn placement_of(incarnation_nth: usize, blocks: &[u64], at: Timestamp) -> Entry {
     let chain: Arc<[BlockHash]> = blocks.iter().map(|block| BlockHash(*block)).collect();
-    let op = Op::Touch(Touch {
+    let op = Op::Placement(Placement {
         worker: worker(0),
         keyspace: keyspace(0),
         incarnation: incarnation(incarnation_nth),
@@ -24,8 +24,8 @@ pub(crate) fn touch_of(incarnation_nth: usize, blocks: &[u64], at: Timestamp) ->
     Entry { op, chain }
 }
 
-pub(crate) fn touch(blocks: &[u64], at: Timestamp) -> Entry {
-    touch_of(1, blocks, at)
+pub(crate) fn placement(blocks: &[u64], at: Timestamp) -> Entry {
+    placement_of(1, blocks, at)
 }
 
 fn watermark_of(incarnation_nth: usize, watermark: Watermark, at: Timestamp) -> Entry {
@@ -108,20 +108,20 @@ fn agree(entries: &[Entry]) -> Vec<u32> {
 
 #[test]
 fn p1_a_watermark_belongs_to_its_incarnation() {
-    // The watermark of the first incarnation is above the touch of the second one, because a clock is behind.
+    // The watermark of the first incarnation is above the placement of the second one, because a clock is behind.
     let old = watermark_of(
         1,
         LruRank::through(timestamp(90, 0, 0)),
         timestamp(90, 0, 0),
     );
-    let new = touch_of(3, &[1, 2], timestamp(50, 0, 1));
+    let new = placement_of(3, &[1, 2], timestamp(50, 0, 1));
     assert_eq!(agree(&[old, new]), [1, 2]);
 }
 
 #[test]
 fn p1_a_capacity_belongs_to_its_incarnation() {
     let small = capacity_of(1, 1, timestamp(10, 0, 0));
-    let new = touch_of(3, &[1, 2, 3], timestamp(50, 0, 1));
+    let new = placement_of(3, &[1, 2, 3], timestamp(50, 0, 1));
     let room = capacity_of(3, 2, timestamp(60, 0, 1));
     assert_eq!(agree(&[small.clone(), new.clone()]), [1, 2, 3]);
     assert_eq!(agree(&[small, new, room]), [1, 2]);
@@ -130,8 +130,8 @@ fn p1_a_capacity_belongs_to_its_incarnation() {
 #[test]
 fn p1_of_two_tokens_with_one_counter_all_replicas_select_the_same() {
     let all = [
-        touch_of(1, &[1], timestamp(50, 0, 0)),
-        touch_of(2, &[2, 3], timestamp(40, 0, 1)),
+        placement_of(1, &[1], timestamp(50, 0, 0)),
+        placement_of(2, &[2, 3], timestamp(40, 0, 1)),
         watermark_of(
             1,
             LruRank::through(timestamp(60, 0, 0)),
@@ -142,12 +142,12 @@ fn p1_of_two_tokens_with_one_counter_all_replicas_select_the_same() {
     assert_eq!(agree(&all), [1, 2]);
 }
 
-/// The old incarnation has the last reference to the chain. Adopting the new one removes it while the touch needs it.
+/// The old incarnation has the last reference to the chain. Adopting the new one removes it while the placement needs it.
 #[test]
-fn p1_a_touch_of_a_new_incarnation_survives_the_end_of_the_old_one() {
+fn p1_a_placement_of_a_new_incarnation_survives_the_end_of_the_old_one() {
     let (old, new) = (
-        touch_of(1, &[1, 2], timestamp(10, 0, 0)),
-        touch_of(3, &[1, 2], timestamp(20, 0, 0)),
+        placement_of(1, &[1, 2], timestamp(10, 0, 0)),
+        placement_of(3, &[1, 2], timestamp(20, 0, 0)),
     );
     let mut replica = Replica::default();
     apply(&mut replica, &old);
@@ -160,9 +160,9 @@ fn p1_a_touch_of_a_new_incarnation_survives_the_end_of_the_old_one() {
 #[test]
 fn p2_two_chains_that_share_a_64_bit_hash_are_two_blocks() {
     let all = [
-        touch(&[1, 7], timestamp(10, 0, 0)),
-        touch(&[2, 7], timestamp(20, 0, 1)),
-        touch(&[2, 7, 7], timestamp(15, 0, 0)),
+        placement(&[1, 7], timestamp(10, 0, 0)),
+        placement(&[2, 7], timestamp(20, 0, 1)),
+        placement(&[2, 7, 7], timestamp(15, 0, 0)),
         watermark_of(
             1,
             LruRank {
@@ -182,8 +182,8 @@ fn p2_two_chains_that_share_a_64_bit_hash_are_two_blocks() {
 #[test]
 fn p2_a_cut_takes_one_of_two_aliases() {
     let all = [
-        touch(&[1, 7], timestamp(10, 0, 0)),
-        touch(&[2, 7], timestamp(20, 0, 1)),
+        placement(&[1, 7], timestamp(10, 0, 0)),
+        placement(&[2, 7], timestamp(20, 0, 1)),
         capacity_of(1, 3, timestamp(30, 0, 0)),
     ];
     assert_eq!(agree(&all), [1, 1, 2]);
@@ -192,20 +192,20 @@ fn p2_a_cut_takes_one_of_two_aliases() {
 #[test]
 fn capacity_that_grows_in_place_has_no_effect() {
     let all = [
-        touch(&[1, 2], timestamp(10, 0, 0)),
-        touch(&[3], timestamp(20, 0, 0)),
+        placement(&[1, 2], timestamp(10, 0, 0)),
+        placement(&[3], timestamp(20, 0, 0)),
         capacity_of(1, 1, timestamp(30, 0, 0)),
         capacity_of(1, 9, timestamp(40, 0, 0)),
-        touch(&[4], timestamp(15, 0, 1)),
+        placement(&[4], timestamp(15, 0, 1)),
     ];
     assert_eq!(agree(&all), [1]);
 }
 
 #[test]
-fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
+fn i5_a_late_placement_does_not_restore_blocks_below_the_watermark() {
     let all = [
-        touch(&[1, 2, 3, 4], timestamp(10, 0, 0)),
-        touch(&[1, 2, 8], timestamp(20, 0, 1)),
+        placement(&[1, 2, 3, 4], timestamp(10, 0, 0)),
+        placement(&[1, 2, 8], timestamp(20, 0, 1)),
         watermark_of(
             1,
             LruRank {
@@ -214,8 +214,8 @@ fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
             },
             timestamp(21, 0, 0),
         ),
-        touch(&[1, 2, 3, 4], timestamp(10, 0, 0)),
-        touch(&[1, 9], timestamp(9, 0, 1)),
+        placement(&[1, 2, 3, 4], timestamp(10, 0, 0)),
+        placement(&[1, 9], timestamp(9, 0, 1)),
     ];
     assert_eq!(agree(&all), [1, 2, 3, 3]);
 }
@@ -223,9 +223,9 @@ fn i5_a_late_touch_does_not_restore_blocks_below_the_watermark() {
 #[test]
 fn equal_clock_readings_are_ordered_by_replica_id() {
     let tied = [
-        touch(&[1], timestamp(5, 3, 0)),
-        touch(&[2], timestamp(5, 3, 1)),
-        touch(&[3], timestamp(5, 3, 2)),
+        placement(&[1], timestamp(5, 3, 0)),
+        placement(&[2], timestamp(5, 3, 1)),
+        placement(&[3], timestamp(5, 3, 2)),
     ];
     let mut all = tied.to_vec();
     all.push(capacity_of(1, 2, timestamp(6, 0, 0)));
@@ -239,20 +239,20 @@ fn equal_clock_readings_are_ordered_by_replica_id() {
     );
 }
 
-/// Returns touches of chains that have several runs and branch inside one, and a capacity that cuts the longest chain.
+/// Returns placements of chains that have several runs and branch inside one, and a capacity that cuts the longest chain.
 pub(crate) fn several_long_chains() -> Vec<Entry> {
     let long: Vec<u64> = (0..9_000).collect();
     let branch: Vec<u64> = (0..5_000).chain(100_000..100_500).collect();
     vec![
-        touch(&long, timestamp(10, 0, 0)),
-        touch(&branch, timestamp(20, 0, 1)),
-        touch(&long[..4_096], timestamp(30, 0, 0)),
+        placement(&long, timestamp(10, 0, 0)),
+        placement(&branch, timestamp(20, 0, 1)),
+        placement(&long[..4_096], timestamp(30, 0, 0)),
         capacity_of(1, 6_000, timestamp(31, 0, 0)),
     ]
 }
 
 #[test]
-fn chains_longer_than_a_run_are_cut_extended_and_touched_again() {
+fn chains_longer_than_a_run_are_cut_extended_and_placed_again() {
     let depths = agree(&several_long_chains());
     assert_eq!(depths.len(), 6_000);
     assert_eq!(depths.last(), Some(&5_500));
@@ -263,12 +263,12 @@ fn chains_longer_than_a_run_are_cut_extended_and_touched_again() {
 fn p16_two_paths_with_one_timestamp_both_survive() {
     let at = timestamp(10, 0, 0);
     let all = [
-        touch(&[1, 2, 3], at),
-        touch(&[1, 4], at),
-        touch(&[1, 2], at),
+        placement(&[1, 2, 3], at),
+        placement(&[1, 4], at),
+        placement(&[1, 2], at),
     ];
     assert_eq!(agree(&all), [1, 2, 2, 3]);
-    let newer = touch(&[1, 2], timestamp(20, 0, 1));
+    let newer = placement(&[1, 2], timestamp(20, 0, 1));
     assert_eq!(
         agree(&[&all[..], &[newer]].concat()),
         [1, 2, 2, 3],
@@ -280,8 +280,8 @@ fn p16_two_paths_with_one_timestamp_both_survive() {
 fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
     let at = timestamp(10, 0, 0);
     let all = [
-        touch(&[1, 2, 3], at),
-        touch(&[1, 4, 5], at),
+        placement(&[1, 2, 3], at),
+        placement(&[1, 4, 5], at),
         capacity_of(1, 4, timestamp(20, 0, 0)),
     ];
     assert_eq!(
@@ -304,7 +304,7 @@ fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
 #[test]
 fn p16_without_the_rule_the_state_depends_on_the_order() {
     let at = timestamp(10, 0, 0);
-    let all = [touch(&[1, 2, 3], at), touch(&[1, 4], at)];
+    let all = [placement(&[1, 2, 3], at), placement(&[1, 4], at)];
     let with_mutant = || covey_crdt::mutant::with("timestamps-keyed-alone", || agree(&all));
     assert!(std::panic::catch_unwind(with_mutant).is_err());
 }
@@ -342,7 +342,7 @@ fn memory_stays_flat_over_a_long_soak() {
         sessions[session].extend((0..fresh).map(|block| 1_000_000 + round * 10 + block));
         apply(
             &mut replica,
-            &touch(
+            &placement(
                 &sessions[session],
                 timestamp(10 + round, 0, (round % 3) as usize),
             ),
@@ -372,7 +372,7 @@ fn memory_stays_flat_over_a_long_soak() {
         mirror.runs_numbered
     );
     assert_eq!(mirror.slots_numbered, 1);
-    apply(&mut replica, &touch_of(3, &[1], timestamp(1, 0, 0)));
+    apply(&mut replica, &placement_of(3, &[1], timestamp(1, 0, 0)));
     replica.take_changes();
     assert_eq!((replica.chains().runs(), replica.chains().blocks()), (1, 1));
 }

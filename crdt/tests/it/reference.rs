@@ -12,12 +12,12 @@ use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::op::{Op, Touch, WatermarkRaise, WorkerUpdate};
+use covey_crdt::op::{Op, Placement, WatermarkRaise, WorkerUpdate};
 use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::{Timestamp, Watermark};
 use covey_crdt::worker::WorkerRecord;
 
-/// One op in a history, with its chain's block hashes if it is a touch.
+/// One op in a history, with its chain's block hashes if it is a placement.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) op: Op,
@@ -55,7 +55,7 @@ pub(crate) fn expected(ops: &[Entry]) -> Expanded {
 /// Returns the worker and incarnation of an op. Only a worker update can remove a worker.
 fn target(op: &Op) -> Option<(&WorkerId, &Incarnation)> {
     match op {
-        Op::Touch(touch) => Some((&touch.worker, &touch.incarnation))
+        Op::Placement(placement) => Some((&placement.worker, &placement.incarnation))
             .filter(|(_, incarnation)| !incarnation.is_removed()),
         Op::Watermark(raise) => Some((&raise.worker, &raise.incarnation))
             .filter(|(_, incarnation)| !incarnation.is_removed()),
@@ -105,14 +105,14 @@ const fn update(op: &Op) -> Option<&WorkerUpdate> {
     }
 }
 
-/// Returns the holders of all touches and watermarks, except those of removed workers.
+/// Returns the holders of all placements and watermarks, except those of removed workers.
 fn holders(
     ops: &[Entry],
     records: &BTreeMap<WorkerId, WorkerRecord>,
 ) -> BTreeSet<(WorkerId, Arc<Keyspace>)> {
     let mut all = BTreeSet::new();
     for entry in ops {
-        if let Op::Touch(Touch {
+        if let Op::Placement(Placement {
             worker, keyspace, ..
         })
         | Op::Watermark(WatermarkRaise {
@@ -140,21 +140,25 @@ fn expected_coverage(
     record: &WorkerRecord,
 ) -> (Watermark, BTreeMap<PathId, (Timestamp, u32)>) {
     let mut watermark: Recency = (Timestamp::ZERO, Reverse(u32::MAX));
-    let mut touched: BTreeMap<PathId, (Timestamp, u32)> = BTreeMap::new();
+    let mut placed: BTreeMap<PathId, (Timestamp, u32)> = BTreeMap::new();
     let is_for_holder =
         |op_worker: &WorkerId, op_keyspace: &Arc<Keyspace>, op_incarnation: &Incarnation| {
             op_worker == worker && op_keyspace == keyspace && *op_incarnation == record.incarnation
         };
 
     for entry in ops {
-        if let Op::Touch(touch) = &entry.op
-            && is_for_holder(&touch.worker, &touch.keyspace, &touch.incarnation)
+        if let Op::Placement(placement) = &entry.op
+            && is_for_holder(
+                &placement.worker,
+                &placement.keyspace,
+                &placement.incarnation,
+            )
         {
             let mut path = PathId::ROOT;
             for (depth, hash) in (1..).zip(entry.chain.iter()) {
                 path = path.child(*hash);
-                let block = touched.entry(path).or_insert((touch.timestamp, depth));
-                block.0 = block.0.max(touch.timestamp);
+                let block = placed.entry(path).or_insert((placement.timestamp, depth));
+                block.0 = block.0.max(placement.timestamp);
             }
         }
         if let Op::Watermark(raise) = &entry.op
@@ -164,7 +168,7 @@ fn expected_coverage(
         }
     }
 
-    let mut blocks: Vec<(Recency, PathId)> = touched
+    let mut blocks: Vec<(Recency, PathId)> = placed
         .into_iter()
         .map(|(path, (timestamp, depth))| ((timestamp, Reverse(depth)), path))
         .collect();

@@ -13,7 +13,7 @@ use covey_crdt::timestamp::LruRank;
 use proptest::prelude::*;
 
 use crate::generate::{self, CUT_3, History, LONG, LONG_CLONED, TIGHT, TIGHT_CLONED, timestamp};
-use crate::hazards::{apply, capacity_of, touch_of};
+use crate::hazards::{apply, capacity_of, placement_of};
 use crate::reference::{Entry, expected};
 use crate::run::{Subject, Way, check_growth, check_state, parents};
 
@@ -433,7 +433,7 @@ fn a_worker_that_restarts_between_two_replies_reaches_the_receiver() {
         replies: 1,
         ..USUAL
     };
-    let mut donor = replica_of(&[touch_of(1, &[1], timestamp(1, 0, 1))]);
+    let mut donor = replica_of(&[placement_of(1, &[1], timestamp(1, 0, 1))]);
     let (mut receiver, mut session) = (Replica::default(), Session::new(sizes));
     session.step(&mut donor, &mut receiver, |donor, _| {
         apply(donor, &capacity_of(3, 9, timestamp(2, 0, 1)))

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use crate::changes::Mirror;
 use crate::reference::Entry;
 
-/// How a touch and its chain's block hashes reach the replica.
+/// How a placement and its chain's block hashes reach the replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Way {
     /// The whole chain, released as soon as the op is applied.
@@ -113,7 +113,7 @@ impl Subject {
 
     /// Delivers one op.
     pub(crate) fn deliver(&mut self, entry: &Entry, way: Way) -> Merged {
-        let Op::Touch(touch) = &entry.op else {
+        let Op::Placement(placement) = &entry.op else {
             return self.replica.apply(&entry.op).expect("has no chain");
         };
 
@@ -121,7 +121,7 @@ impl Subject {
             let before = self.replica.digest();
             match self.replica.apply(&entry.op) {
                 Ok(merged) => return merged,
-                Err(ApplyError::Unresolved(tip)) => assert_eq!(tip, touch.tip),
+                Err(ApplyError::Unresolved(tip)) => assert_eq!(tip, placement.tip),
             }
             assert_eq!(
                 self.replica.digest(),
@@ -131,7 +131,7 @@ impl Subject {
         }
 
         if matches!(way, Way::Missing) {
-            self.learn_missing(touch.tip);
+            self.learn_missing(placement.tip);
             return self
                 .replica
                 .apply(&entry.op)
@@ -142,14 +142,14 @@ impl Subject {
             .replica
             .insert_chain(&entry.chain)
             .expect("short enough");
-        assert_eq!(tip, touch.tip);
+        assert_eq!(tip, placement.tip);
         let merged = if matches!(way, Way::Direct) {
             self.replica.place(
-                &touch.worker,
-                &touch.keyspace,
-                &touch.incarnation,
+                &placement.worker,
+                &placement.keyspace,
+                &placement.incarnation,
                 end,
-                touch.timestamp,
+                placement.timestamp,
             )
         } else {
             self.replica

@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
 use covey_gateway::dashboard::History;
-use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local, MonoTime, RoutingStats};
 use covey_mesh::limits::SUMMARY_WORKERS;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::status::Phase;
+use covey_mesh::subscriber::Role;
 use covey_mesh::summary::{
     FeedSummary, GatewayReport, PeerSummary, Reported, Summary, WorkerSummary,
 };
@@ -236,7 +236,7 @@ fn worker_view(index: u64) -> WorkerView {
 /// Creates a mesh node and registers every worker with it, as if each had been probed.
 fn node() -> Node {
     let config = NodeConfig {
-        placement_ttl_ms: 900_000,
+        placement_ttl: Duration::from_mins(15),
         ..NodeConfig::new(gateway(0))
     };
     let now = MonoTime::from_ms(0);

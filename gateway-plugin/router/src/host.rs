@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::change::{Change, FeedView, Touched, WorkerView};
+use covey_crdt::change::{AppliedPlacement, Change, FeedView, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
 use covey_mesh::host::Host;
@@ -111,9 +111,9 @@ impl MeshHost {
 
     /// Applies a change in the replica to the index, and to the other state that is derived from the replica.
     fn changed(&mut self, change: Change) {
-        if let Change::Touched(touched) = &change {
+        if let Change::Placement(placement) = &change {
             // This change only feeds statistics. The index learns about the blocks from separate changes.
-            self.record_placement(touched);
+            self.record_placement(placement);
             return;
         }
 
@@ -129,24 +129,24 @@ impl MeshHost {
     }
 
     /// Adds a placement from any gateway to the prefix history, its worker's KV controller and its pool's cache curve.
-    fn record_placement(&self, touched: &Touched) {
+    fn record_placement(&self, placement: &AppliedPlacement) {
         let now = self.clock.now();
-        if touched.keyspace.is_kv_cache() {
-            let history = self.prefixes.record(touched, now);
-            if let Some(worker) = self.fleet.find(&touched.worker) {
+        if placement.keyspace.is_kv_cache() {
+            let history = self.prefixes.record(placement, now);
+            if let Some(worker) = self.fleet.find(&placement.worker) {
                 let holders = &self.prefixes.holders;
                 scheduler::metrics::count_placement(
                     &self.fleet.peek(),
                     &worker,
-                    touched,
+                    placement,
                     history,
                     holders,
                 );
-                holders.record(touched, &worker, &self.index.load(), now);
+                holders.record(placement, &worker, &self.index.load(), now);
             }
         }
 
-        curves::record(touched, &self.fleet.peek(), &self.index, now);
+        curves::record(placement, &self.fleet.peek(), &self.index, now);
     }
 
     /// Withdraws the pending prompts that a worker has already computed, if it lost even its newest placements. That

@@ -306,7 +306,7 @@ fn workers_of_other_gateways_are_not_selected() {
         .expect("valid settings");
     let incarnation = rig.router.link().incarnation(&id("far"));
     let (keyspace, chain) = (keyspace(16), Arc::clone(key(&prompt(1)).chain()));
-    let place = Local::Place {
+    let place = Local::Placement {
         worker: id("far"),
         keyspace,
         incarnation,

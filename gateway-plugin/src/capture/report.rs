@@ -1,6 +1,6 @@
 //! The result of replaying a capture. `covey doctor --capture --json` prints these types as they are.
 
-use covey_mesh::feed::FeedHealth;
+use covey_mesh::subscriber::FeedHealth;
 use serde::Serialize;
 
 /// The result of a replay.

@@ -165,7 +165,7 @@ fn node_config(config: &Config) -> NodeConfig {
         cluster: config.mesh.cluster.clone(),
         key_id: config.mesh.hash_key.id(),
         block_bytes: config.mesh.block_bytes,
-        placement_ttl_ms: u64::try_from(config.mesh.placement_ttl.as_millis()).unwrap_or(u64::MAX),
+        placement_ttl: config.mesh.placement_ttl,
         expect_peers: net.is_some_and(|net| !net.seeds.is_empty()),
     }
 }

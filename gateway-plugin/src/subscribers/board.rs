@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use covey_crdt::change::FeedView;
 use covey_crdt::id::WorkerId;
-use covey_mesh::feed::{FeedHealth, Role};
 use covey_mesh::inspection::Hex128;
+use covey_mesh::subscriber::{FeedHealth, Role};
 use parking_lot::Mutex;
 use serde::Serialize;
 

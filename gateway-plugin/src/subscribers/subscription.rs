@@ -15,8 +15,8 @@ use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_events::subscriber::{
     GenerationReason, Input, Output, SubscriberConfig, SubscriberEvent,
 };
-use covey_mesh::feed::{FeedHealth, FeedReport, Role};
 use covey_mesh::input::Local;
+use covey_mesh::subscriber::{FeedHealth, FeedReport, Role};
 use covey_mesh_net::Mesh;
 use covey_router::Router;
 use covey_router::prediction::FeedState;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::Phase;
+use covey_mesh::subscriber::FeedHealth;
 
 use self::Level::{Bad, Info, Warn};
 use crate::text::{list, plural, sync_state};

@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 
-use covey_mesh::feed::{FeedHealth, Role};
+use covey_mesh::subscriber::{FeedHealth, Role};
 use covey_mesh::summary::FeedSummary;
 
 use super::gateways::natural_sort_key;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::Phase;
+use covey_mesh::subscriber::FeedHealth;
 use covey_router::Slo;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 /// A replica's size counters.
 pub use covey_mesh::summary::ReplicaCounts as ReplicaView;
 
-use covey_mesh::feed::FeedHealth;
 use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
+use covey_mesh::subscriber::FeedHealth;
 use serde::{Deserialize, Serialize};
 
 use crate::gateway_health::HealthView;

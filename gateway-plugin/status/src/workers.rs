@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::feed::FeedHealth;
+use covey_mesh::subscriber::FeedHealth;
 use covey_mesh::summary::{Aged, MeshView, WorkerSummary};
 use serde::{Deserialize, Serialize};
 

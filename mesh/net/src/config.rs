@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use covey_mesh::host::MakeHost;
+pub use covey_mesh::net_config::{Advertise, NetConfig, StateConfig};
 use covey_mesh::node::NodeConfig;
-pub use covey_mesh::settings::{Advertise, NetConfig, StateConfig};
 
 /// Configuration of a mesh member.
 #[derive(Clone)]

@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use covey_mesh::settings::Advertise;
+use covey_mesh::net_config::Advertise;
 use parking_lot::Mutex;
 use tracing::info;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use covey_mesh::settings::split_address;
+use covey_mesh::net_config::split_address;
 
 use crate::config::{MeshConfig, NetConfig, StateConfig};
 use crate::membership::{MakeMembership, chitchat};

@@ -1,6 +1,7 @@
 //! Runs clocks without nodes, which is fast enough for a month of drift.
 
 use super::*;
+use crate::time::millis;
 
 const START_MS: u64 = 1_764_000_000_000;
 const DAY_S: u64 = 24 * 3_600;
@@ -54,9 +55,9 @@ fn run(
 
                 let sent_at = gateways[from].mono(now_us - back_ms * 1_000);
                 let report = gateways[from].clock.report(sent_at, WallMs(START_MS));
-                let rtt_us = (there_ms + back_ms) * 1_000;
+                let rtt = Duration::from_millis(there_ms + back_ms);
                 let peer = ReplicaId(from as u128);
-                gateways[to].clock.record(now, peer, report, rtt_us);
+                gateways[to].clock.record(now, peer, report, rtt);
             }
             steps[to] += u32::from(gateways[to].clock.follow_median(now).is_some());
         }
@@ -143,11 +144,14 @@ fn wall_clocks_are_compared_only_as_far_as_the_round_trip_allows() {
     let now = MonoTime::default();
     let peer = Gateway::joined(0, 0).clock.report(now, WallMs(START_MS));
     let mut clock = Gateway::joined(0, 0).clock;
-    clock.record(now, ReplicaId(1), peer, 1_000_000);
+    clock.record(now, ReplicaId(1), peer, Duration::from_secs(1));
 
     let ahead_ms = |now, wall_ms| clock.wall_ahead_ms(now, WallMs(wall_ms));
     assert_eq!(ahead_ms(now, START_MS + 900), Some(0));
     assert_eq!(ahead_ms(now, START_MS + 6_001), Some(5_000));
     assert_eq!(ahead_ms(now, START_MS - 2_000), Some(-2_000));
-    assert_eq!(ahead_ms(now.plus_ms(CLOCK_READING_TTL_MS + 1), 0), None);
+    assert_eq!(
+        ahead_ms(now.plus_ms(millis(CLOCK_READING_TTL) + 1), 0),
+        None
+    );
 }

@@ -27,10 +27,10 @@ use serde_bytes::ByteBuf;
 use super::{Logs, ReceivedOp};
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::MonoTime;
-use crate::limits::{BULK_FRAME_MS_MAX, LOOKAHEAD_OPS_MAX, STAGED_MAX};
+use crate::limits::{BULK_FRAME_TIME_MAX, LOOKAHEAD_OPS_MAX, STAGED_MAX};
 use crate::members::Members;
-use crate::observe::mesh_event::MeshEvent;
+use crate::mesh_event::MeshEvent;
+use crate::time::MonoTime;
 use crate::wire::{ContentReply, ContentRequest, Message, OpRow, RepairContent, RowReader};
 
 /// The content that is being sent or received apart from ops.
@@ -172,8 +172,8 @@ impl Logs {
         let chains = self.replica.chains();
         let mut rows = Vec::new();
 
-        if let Op::Touch(touch) = op {
-            if let Some(end) = chains.resolve(touch.tip) {
+        if let Op::Placement(placement) = op {
+            if let Some(end) = chains.resolve(placement.tip) {
                 let chunks = chains.chunks_after(end.depth.saturating_sub(new_blocks), end);
                 rows.extend(chunks.map(|chunk| OpRow {
                     chunk: ByteBuf::from(encode_chunks([&chunk])),
@@ -181,8 +181,8 @@ impl Logs {
                 }));
             } else {
                 // A placement from before an engine restart has no effect, so it can go without its chain.
-                let record = self.replica.record(&touch.worker)?;
-                if record.incarnation <= touch.incarnation {
+                let record = self.replica.record(&placement.worker)?;
+                if record.incarnation <= placement.incarnation {
                     return None;
                 }
             }
@@ -232,7 +232,7 @@ impl Logs {
     /// Unpins the staged chunks whose op or repair reply must have arrived by now.
     pub(super) fn release_staged(&mut self, now: MonoTime) {
         while let Some(&(staged_at, chunk_end)) = self.content.staged.front()
-            && now.since_ms(staged_at) >= BULK_FRAME_MS_MAX
+            && now.since(staged_at) >= BULK_FRAME_TIME_MAX
         {
             self.content.staged.pop_front();
             self.replica.release(chunk_end);
@@ -321,9 +321,9 @@ impl Logs {
             let is_first_request = prefix.attempts == 0 && prefix.received_depth == 0;
             has_backlog |= is_first_request && ctx.is_old(prefix.op_timestamp);
 
-            let backoff = 2_u64.saturating_pow(prefix.attempts);
-            let timeout_ms = members.retry_timeout_ms().saturating_mul(backoff);
-            prefix.retry_at = ctx.now.plus_ms(timeout_ms.min(BULK_FRAME_MS_MAX));
+            let backoff = 2_u32.saturating_pow(prefix.attempts);
+            let timeout = members.retry_timeout().saturating_mul(backoff);
+            prefix.retry_at = ctx.now + timeout.min(BULK_FRAME_TIME_MAX);
             prefix.attempts += 1;
 
             request_content(ctx, source, prefix.tip, prefix.received_depth);
@@ -358,7 +358,7 @@ impl Logs {
 
             let retry_at = previous.get(&tip.path).copied().unwrap_or_else(|| {
                 request_content(ctx, sender, tip, 0);
-                ctx.now.plus_ms(members.retry_timeout_ms())
+                ctx.now + members.retry_timeout()
             });
             self.content.prefetched.insert(tip.path, retry_at);
         }

@@ -9,19 +9,18 @@
 //!
 //! Retained ops are limited by size and age, and held ops by size (I9). A retained op does not keep the block hashes
 //! that it refers to. A peer that needs hashes which were already freed falls back to a repair session.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
 use covey_crdt::table::{SortedTable, Table};
 
-use crate::input::MonoTime;
-use crate::limits::{HELD_AGE_MS, LOGS_MAX, PULL_GRACE_MS};
+use crate::limits::{HELD_AGE_MAX, LOGS_MAX, PULL_GRACE};
+use crate::time::MonoTime;
 
 /// An applied op that is kept to serve pulls.
 #[derive(Clone, Debug)]
@@ -109,11 +108,13 @@ impl<P: Ord, T> Log<P, T> {
     }
 
     /// Returns whether it is time to pull the ops that this log is missing.
-    fn is_pull_due(&self, now: MonoTime, retry_ms: u64) -> bool {
+    fn is_pull_due(&self, now: MonoTime, retry_timeout: Duration) -> bool {
         let push_may_still_arrive = self
             .behind_since
-            .is_some_and(|since| now.since_ms(since) < PULL_GRACE_MS);
-        let was_just_pulled = self.pulled_at.is_some_and(|at| now.since_ms(at) < retry_ms);
+            .is_some_and(|since| now.since(since) < PULL_GRACE);
+        let was_just_pulled = self
+            .pulled_at
+            .is_some_and(|at| now.since(at) < retry_timeout);
         !push_may_still_arrive && !was_just_pulled
     }
 }
@@ -425,12 +426,12 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         }
     }
 
-    /// Returns the logs to pull now. A pull that brought no progress is retried after `retry_ms`.
-    pub(crate) fn due_for_pull(&self, now: MonoTime, retry_ms: u64) -> Vec<Id> {
+    /// Returns the logs to pull now. A pull that brought no progress is retried after `retry_timeout`.
+    pub(crate) fn due_for_pull(&self, now: MonoTime, retry_timeout: Duration) -> Vec<Id> {
         let mut due = Vec::new();
         for id in self.behind.keys() {
             if let Some(log) = self.logs.get(id)
-                && log.is_pull_due(now, retry_ms)
+                && log.is_pull_due(now, retry_timeout)
             {
                 due.push(id.clone());
             }
@@ -446,8 +447,8 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Frees retained ops that exceed the size or age limit, held ops in stalled logs, and empty logs.
-    pub(crate) fn trim(&mut self, now: MonoTime, bytes_max: usize, age_ms_max: u64) {
-        self.evict_retained(now, bytes_max, age_ms_max);
+    pub(crate) fn trim(&mut self, now: MonoTime, bytes_max: usize, age_max: Duration) {
+        self.evict_retained(now, bytes_max, age_max);
 
         // Give back the memory that a burst of ops allocated.
         if self.eviction_order.capacity() > 4 * self.eviction_order.len() {
@@ -463,14 +464,14 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Evicts the oldest retained ops across all logs, until the rest are within the size and age limits.
-    fn evict_retained(&mut self, now: MonoTime, bytes_max: usize, age_ms_max: u64) {
+    fn evict_retained(&mut self, now: MonoTime, bytes_max: usize, age_max: Duration) {
         while let Some((serial, id)) = self.eviction_order.front() {
             // An entry that does not match its log's oldest op refers to an op that was already discarded.
             if let Some(log) = self.logs.get_mut(id)
                 && let Some((oldest_serial, op)) = log.retained.front()
                 && oldest_serial == serial
             {
-                if self.retained_bytes <= bytes_max && now.since_ms(op.applied_at) < age_ms_max {
+                if self.retained_bytes <= bytes_max && now.since(op.applied_at) < age_max {
                     break;
                 }
 
@@ -486,10 +487,10 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         }
     }
 
-    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MS`], and that no peer can supply.
+    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MAX`], and that no peer can supply.
     fn drop_stalled_held_ops(&mut self, now: MonoTime) {
         let stalled = self.select(|_, log| {
-            let is_stalled = now.since_ms(log.progress_at) >= HELD_AGE_MS;
+            let is_stalled = now.since(log.progress_at) >= HELD_AGE_MAX;
             !log.held.is_empty() && log.claims.is_empty() && is_stalled
         });
         for id in stalled {
@@ -510,23 +511,25 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
     }
 
     /// Returns how long a log has been behind some peer, or `None` if it is up to date.
-    pub(crate) fn behind_ms(&self, now: MonoTime, id: &Id) -> Option<u64> {
+    pub(crate) fn behind_for(&self, now: MonoTime, id: &Id) -> Option<Duration> {
         let since = self.logs.get(id)?.behind_since?;
-        Some(now.since_ms(since))
+        Some(now.since(since))
     }
 
-    /// Returns each log in which `peer` is ahead, with the peer's position and the milliseconds since this node fell
+    /// Returns each log in which `peer` is ahead, with the peer's position and the time since this node fell
     /// behind.
     pub(crate) fn claims_by(
         &self,
         now: MonoTime,
         peer: ReplicaId,
-    ) -> impl Iterator<Item = (&Id, &P, u64)> {
+    ) -> impl Iterator<Item = (&Id, &P, Duration)> {
         self.behind.keys().filter_map(move |id| {
             let log = self.logs.get(id)?;
             let position = log.claims.get(&peer)?;
-            let behind_ms = log.behind_since.map_or(0, |since| now.since_ms(since));
-            Some((id, position, behind_ms))
+            let behind_for = log
+                .behind_since
+                .map_or(Duration::ZERO, |since| now.since(since));
+            Some((id, position, behind_for))
         })
     }
 

@@ -20,12 +20,10 @@ use serde_bytes::ByteBuf;
 use super::{Logs, ahead_of_replica, saturating_u32};
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::MonoTime;
-use crate::limits::{
-    CATCH_UP_LAG_MS, PULL_BYTES_MAX, PULL_BYTES_MIN, PULL_LOGS_MAX, PULL_TIMEOUT_MS,
-};
+use crate::limits::{CATCH_UP_LAG, PULL_BYTES_MAX, PULL_BYTES_MIN, PULL_LOGS_MAX, PULL_TIMEOUT};
 use crate::members::Members;
-use crate::observe::mesh_event::MeshEvent;
+use crate::mesh_event::MeshEvent;
+use crate::time::MonoTime;
 use crate::version_vector::{decode_positions, encode_positions};
 use crate::wire::{FeedRow, Message, OpRow, Ops, Pull, PullEnd};
 
@@ -69,7 +67,7 @@ impl Pulls {
         let (Some(pull), Some(peer)) = (self.outstanding.get(&peer), members.get(peer)) else {
             return false;
         };
-        peer.bulk.stalled_ms(now, pull.sent_at) >= peer.stall_timeout_ms(PULL_TIMEOUT_MS)
+        peer.bulk.stalled_for(now, pull.sent_at) >= peer.stall_timeout(PULL_TIMEOUT)
     }
 
     /// Returns the outstanding pulls whose replies are on their way.
@@ -136,10 +134,7 @@ impl Logs {
         let requested = self.pulled_logs(ctx.now, members);
         let can_hold_more = self.gateways.held_bytes() + PULL_BYTES_MAX <= ctx.sizes.held_bytes / 2;
 
-        for writer in self
-            .gateways
-            .due_for_pull(ctx.now, members.retry_timeout_ms())
-        {
+        for writer in self.gateways.due_for_pull(ctx.now, members.retry_timeout()) {
             if requested.contains(&writer) {
                 continue;
             }
@@ -182,7 +177,7 @@ impl Logs {
         }
 
         // A busy log is always slightly behind some peer, and the last op of a quiet log is always old.
-        let has_waited_long = self.gateways.behind_ms(ctx.now, &writer) >= Some(CATCH_UP_LAG_MS);
+        let has_waited_long = self.gateways.behind_for(ctx.now, &writer) >= Some(CATCH_UP_LAG);
         !(has_waited_long && ctx.is_old(self.next_timestamp_min(writer)))
     }
 
@@ -206,7 +201,7 @@ impl Logs {
         let requested = self.pulls.in_progress(ctx.now, members);
         let requested: BTreeSet<WorkerId> = requested.flat_map(|pull| pull.feeds.clone()).collect();
 
-        for worker in self.feeds.due_for_pull(ctx.now, members.retry_timeout_ms()) {
+        for worker in self.feeds.due_for_pull(ctx.now, members.retry_timeout()) {
             if requested.contains(&worker) || is_fetching(&worker) {
                 continue;
             }
@@ -401,7 +396,7 @@ impl Logs {
     fn has_old_ops_after(&self, ctx: &Context, peer_head: u64) -> bool {
         let mut lacking = self.gateways.retained_from(&ctx.replica_id, peer_head + 1);
         let oldest = lacking.next();
-        oldest.is_some_and(|op| ctx.now.since_ms(op.applied_at) >= CATCH_UP_LAG_MS)
+        oldest.is_some_and(|op| ctx.now.since(op.applied_at) >= CATCH_UP_LAG)
     }
 
     /// Sends the ops that follow `peer_head` in the log of `writer`. Also returns the peer's new head.

@@ -22,12 +22,12 @@ use serde_bytes::ByteBuf;
 use super::Logs;
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::MonoTime;
 use crate::limits::{
-    PENDING_BYTES_PER_FRAME, PUSH_BYTES_PER_TURN, PUSH_DELAY_MS, PUSH_QUEUE_BYTES_MAX,
+    PENDING_BYTES_PER_FRAME, PUSH_BYTES_PER_TURN, PUSH_DELAY, PUSH_QUEUE_BYTES_MAX,
 };
-use crate::load::LocalLoads;
-use crate::pending::PendingSets;
+use crate::soft_state::loads::LocalLoads;
+use crate::soft_state::pending::PendingSets;
+use crate::time::MonoTime;
 use crate::wire::{Message, OpRow, Ops};
 
 /// A published op that is waiting to be pushed.
@@ -101,7 +101,7 @@ impl PushQueue {
     fn add(&mut self, now: MonoTime, op: QueuedOp) {
         self.queued_bytes += op.bytes();
         self.queue.push_back(op);
-        self.schedule(now.plus_ms(PUSH_DELAY_MS));
+        self.schedule(now + PUSH_DELAY);
     }
 
     /// Ensures that a push happens no later than `deadline`.
@@ -234,7 +234,7 @@ impl Logs {
 
     /// Schedules a push after the batching delay. Needed when soft state changes or a peer becomes writable.
     pub(crate) fn schedule_push(&mut self, now: MonoTime) {
-        self.push_queue.schedule(now.plus_ms(PUSH_DELAY_MS));
+        self.push_queue.schedule(now + PUSH_DELAY);
     }
 
     pub(crate) const fn next_push_at(&self) -> Option<MonoTime> {

@@ -13,8 +13,6 @@
 //!
 //! KV event feeds are not saved. They may be far out of date after a restart, so subscribers read them from the engines
 //! again.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +24,10 @@ use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use crate::input::MonoTime;
 use crate::limits::REPLICA_IDS_MAX;
 use crate::node::Node;
 use crate::output::Output;
+use crate::time::MonoTime;
 use crate::version_vector::{decode_positions, encode_positions};
 
 /// The on-disk form of a section. A golden file pins the layout.

@@ -33,6 +33,7 @@ mod workers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::change::Change;
@@ -47,9 +48,10 @@ use super::{Node, NodeConfig};
 use crate::class::Class;
 use crate::input::{Input, Link, Local, MonoTime, PendingHashes};
 use crate::limits::Sizes;
-use crate::observe::mesh_event::MeshEvent;
+use crate::mesh_event::MeshEvent;
 use crate::output::{FeedCommand, NewReplicaId, Output};
 use crate::phase::Phase;
+use crate::time::millis;
 use crate::wire::{Message, OpRow};
 
 /// The wall clock at the start of each test, as Unix time in milliseconds.
@@ -453,7 +455,7 @@ impl Net {
     pub(super) fn place(&mut self, nth: usize, chain: impl IntoIterator<Item = u64>) {
         let incarnation = self.incarnation(nth);
         let chain: Vec<BlockHash> = chain.into_iter().map(BlockHash).collect();
-        let place = Local::Place {
+        let place = Local::Placement {
             worker: worker(),
             keyspace: keyspace(),
             incarnation,

@@ -10,14 +10,15 @@
 //! first-hand, so that an operator can make the mesh forget a zone with a rolling restart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
-use crate::input::MonoTime;
-use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_MS, SUMMARY_MS};
+use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_AFTER, SUMMARY_PERIOD};
 use crate::members::Members;
-use crate::observe::seeds::{Occupant, SeedRecord, SeedView};
-use crate::observe::summary::PeerSummary;
+use crate::reports::seeds::{Occupant, SeedRecord, SeedView};
+use crate::reports::summary::PeerSummary;
+use crate::time::{MonoTime, millis};
 
 /// Two sightings less than this many milliseconds apart are assumed to be the same one.
 ///
@@ -25,8 +26,8 @@ use crate::observe::summary::PeerSummary;
 /// circulating between gateways would keep a dead gateway's entry from ageing.
 const LAST_SEEN_MARGIN_MS: i64 = 500;
 
-/// DNS matters only once no gateway has heard from a peer for this many milliseconds.
-const SILENT_MS: u64 = 3 * SUMMARY_MS;
+/// DNS matters only once no gateway has heard from a peer for this long.
+const SILENT_AFTER: Duration = SUMMARY_PERIOD.saturating_mul(3);
 
 /// A directory entry.
 #[derive(Clone, Debug)]
@@ -46,8 +47,9 @@ pub(crate) struct KnownGateway {
 
 impl KnownGateway {
     /// Returns how long ago the gateway was last seen.
-    pub(crate) fn age_ms(&self, now: MonoTime) -> u64 {
-        u64::try_from(signed_ms(now) - self.seen_at_ms).unwrap_or(0)
+    pub(crate) fn age(&self, now: MonoTime) -> Duration {
+        let age_ms = u64::try_from(signed_ms(now) - self.seen_at_ms).unwrap_or(0);
+        Duration::from_millis(age_ms)
     }
 }
 
@@ -83,13 +85,13 @@ impl ZoneSightings {
     }
 
     /// Returns whether a silent gateway took its zone with it: it said no goodbye, and no gateway in its zone outlasted
-    /// it by more than [`SILENT_MS`].
+    /// it by more than [`SILENT_AFTER`].
     fn has_vanished_with(&self, entry: &KnownGateway) -> bool {
         let Some(zone) = &entry.remote_zone else {
             return false;
         };
         let outlasted_ms = self.seen_at_ms[zone] - entry.seen_at_ms;
-        !entry.has_left && outlasted_ms <= SILENT_MS.cast_signed()
+        !entry.has_left && outlasted_ms <= millis(SILENT_AFTER).cast_signed()
     }
 }
 
@@ -136,7 +138,7 @@ impl Directory {
 
     /// Returns whether a gateway has gone silent without saying goodbye, and DNS has stopped listing it.
     fn is_dropped_from_dns(&self, now: MonoTime, name: &GatewayName, entry: &KnownGateway) -> bool {
-        let is_silent = !entry.has_left && entry.age_ms(now) > SILENT_MS;
+        let is_silent = !entry.has_left && entry.age(now) > SILENT_AFTER;
         is_silent
             && entry
                 .seed_record
@@ -147,7 +149,7 @@ impl Directory {
     pub(crate) fn expects_peers(&self, now: MonoTime, own_name: &GatewayName) -> bool {
         self.iter().any(|(name, entry)| {
             let is_gone = entry.has_left
-                || entry.age_ms(now) >= GONE_MS
+                || entry.age(now) >= GONE_AFTER
                 || self.is_dropped_from_dns(now, name, entry);
             name != own_name && !is_gone
         })
@@ -252,7 +254,7 @@ impl Directory {
         }
     }
 
-    /// Removes the gateways that have not been seen for [`GONE_MS`], unless a seed still lists them or their whole zone
+    /// Removes the gateways that have not been seen for [`GONE_AFTER`], unless a seed still lists them or their whole zone
     /// has vanished.
     pub(crate) fn trim(&mut self, now: MonoTime) {
         self.entries.retain(|name, entry| {
@@ -280,7 +282,7 @@ fn is_expired(now: MonoTime, seeds: &SeedView, name: &GatewayName, entry: &Known
     let is_listed = entry
         .seed_record
         .is_some_and(|record| seeds.lists(name, record));
-    entry.age_ms(now) >= GONE_MS && (entry.has_left || !is_listed)
+    entry.age(now) >= GONE_AFTER && (entry.has_left || !is_listed)
 }
 
 /// Returns whether a replica ID belongs to a connected peer that is not shutting down.
@@ -292,7 +294,7 @@ fn is_active(members: &Members, replica_id: ReplicaId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::status::PeerStatus;
+    use crate::reports::status::PeerStatus;
 
     /// Hazard: each new gateway reports all dead ones as seen at its start. They then seem to have died together, and
     /// are never forgotten.
@@ -300,7 +302,7 @@ mod tests {
     fn an_exchange_from_before_the_start_keeps_its_age() {
         let seen = PeerSummary::from(PeerStatus {
             name: "dead".to_owned(),
-            last_seen_ms: Some(GONE_MS - 3_000),
+            last_seen_ms: Some(millis(GONE_AFTER) - 3_000),
             ..PeerStatus::default()
         });
         let mut directory = Directory::default();
@@ -308,9 +310,9 @@ mod tests {
         let mut age_at = |ms| {
             let now = MonoTime::from_ms(ms);
             directory.trim(now);
-            directory.iter().next().map(|(_, entry)| entry.age_ms(now))
+            directory.iter().next().map(|(_, entry)| entry.age(now))
         };
-        assert_eq!(age_at(2_000), Some(GONE_MS - 2_000));
+        assert_eq!(age_at(2_000), Some(GONE_AFTER - Duration::from_secs(2)));
         assert_eq!(age_at(4_000), None);
     }
 }

@@ -1,17 +1,11 @@
-//! Observability: mesh events, node status, gossiped summaries, and paginated dumps of the replica.
+//! Observability: builds the node's [reports](crate::reports), and gossips summaries so that any gateway can report on
+//! the whole mesh.
 //!
 //! Replication does not depend on any of this data. Its only use in the protocol is to find a peer whose subscriber can
 //! hand off its state.
 
+pub(crate) mod components;
 pub(crate) mod directory;
-pub(crate) mod gossip;
-pub mod inspection;
-pub mod mesh_event;
+pub(crate) mod observer;
 pub(crate) mod pages;
-pub(crate) mod report;
-mod reported;
-pub(crate) mod routing_stats;
 mod rows;
-pub mod seeds;
-pub mod status;
-pub mod summary;

@@ -12,12 +12,13 @@ use covey_crdt::stored::FeedState;
 use covey_crdt::timestamp::Watermark;
 use covey_crdt::worker::WorkerRecord;
 
-use crate::observe::inspection::{
+use crate::observe::components::Components;
+use crate::reports::inspection::{
     FeedRow, Hex64, Hex128, HolderRow, IncarnationRow, LogRow, PAGE_HOLDERS, PAGE_STORED,
     PAGE_WORKERS, Page, PageHeader, Query, SetRow, StatePage, StoredCursor, StoredPage,
     TimestampRow, WatermarkRow, WorkerRow,
 };
-use crate::observe::report::Components;
+use crate::time::millis;
 
 /// Returns the page that `query` asks for.
 pub(crate) fn page(node: &Components<'_>, query: &Query) -> Page {
@@ -67,7 +68,11 @@ fn log_row(node: &Components<'_>, writer: ReplicaId) -> LogRow {
         left: gateway.is_some_and(|(_, entry)| entry.has_left),
         seq: node.logs.vector.seq(writer),
         held: node.logs.gateways.held_ops_in(&writer),
-        gap_ms: node.logs.gateways.behind_ms(node.ctx.now, &writer),
+        gap_ms: node
+            .logs
+            .gateways
+            .behind_for(node.ctx.now, &writer)
+            .map(millis),
     }
 }
 

@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::WorkerId;
 
-use crate::input::MonoTime;
-use crate::observe::reported::{self, Page, Reported, Row};
-use crate::observe::summary::Aged;
+use crate::reports::reported::{self, Page, Reported, Row};
+use crate::reports::summary::Aged;
+use crate::time::MonoTime;
 
 /// Pages of rows with their arrival times, oldest first.
 #[derive(Clone, Debug)]
@@ -40,9 +41,9 @@ impl<T: Row> Rows<T> {
         self.remove_while(|_, later_rows| later_rows >= rows_max);
     }
 
-    /// Removes the rows that were more than `age_ms` old at time `at`.
-    pub(super) fn expire(&mut self, at: MonoTime, age_ms: u64) {
-        self.remove_while(|arrived, _| at.since_ms(arrived) > age_ms);
+    /// Removes the rows that were more than `age_max` old at time `at`.
+    pub(super) fn expire(&mut self, at: MonoTime, age_max: Duration) {
+        self.remove_while(|arrived, _| at.since(arrived) > age_max);
     }
 
     /// Removes the oldest pages while `should_remove` holds. The predicate gets the page's arrival time and the number
@@ -56,10 +57,10 @@ impl<T: Row> Rows<T> {
         }
     }
 
-    /// Treats all rows as if they had arrived `ms` later.
-    pub(super) fn postpone(&mut self, ms: u64) {
+    /// Treats all rows as if they had arrived later by `delay`.
+    pub(super) fn postpone(&mut self, delay: Duration) {
         for (arrived, _) in &mut self.pages {
-            *arrived = arrived.plus_ms(ms);
+            *arrived = *arrived + delay;
         }
     }
 

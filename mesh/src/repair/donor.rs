@@ -7,10 +7,9 @@
 //! Each reply tells the receiver which ops the state reflects. These are the ops in the donor's version vector, plus
 //! its *targets*: log positions whose effects the donor itself got through repair, and which its vector does not count
 //! yet (P5).
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::codec::{decode_request, encode_reply};
 use covey_crdt::id::ReplicaId;
@@ -21,11 +20,13 @@ use serde_bytes::ByteBuf;
 use super::Repair;
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::MonoTime;
-use crate::limits::{PERMIT_IDLE_MS, PERMIT_RETRY_MS, REPLICA_IDS_MAX, REPLIES_PER_REQUEST};
+use crate::limits::{
+    PERMIT_IDLE_TIMEOUT, PERMIT_RETRY_DELAY, REPLICA_IDS_MAX, REPLIES_PER_REQUEST,
+};
 use crate::log::Logs;
 use crate::members::{Members, Peer, SentVersionVector};
 use crate::phase::Phase;
+use crate::time::{MonoTime, millis};
 use crate::version_vector::encode_positions;
 use crate::wire::{Message, RepairDeferred, RepairEnd, RepairReply, RepairRequest};
 
@@ -57,21 +58,21 @@ impl Donor {
         self.permits.remove(&peer);
     }
 
-    /// Grants or renews a session's permit for `ttl_ms`. Returns `false` if other receivers hold all the permits.
+    /// Grants or renews a session's permit for `ttl`. Returns `false` if other receivers hold all the permits.
     fn try_admit(
         &mut self,
         now: MonoTime,
         receiver: ReplicaId,
         session: u64,
         permits_max: usize,
-        ttl_ms: u64,
+        ttl: Duration,
     ) -> bool {
         self.permits.retain(|_, permit| permit.expires_at > now);
         if !self.permits.contains_key(&receiver) && self.permits.len() >= permits_max {
             return false;
         }
 
-        let expires_at = now.plus_ms(ttl_ms);
+        let expires_at = now + ttl;
         if let Some(permit) = self.permits.get_mut(&receiver)
             && permit.session == session
         {
@@ -91,7 +92,7 @@ impl Donor {
     /// Extends the permit of a receiver that cannot send its next request, because the replies are still on their way.
     pub(crate) fn extend_permit(&mut self, now: MonoTime, receiver: ReplicaId) {
         if let Some(permit) = self.permits.get_mut(&receiver) {
-            permit.expires_at = permit.expires_at.max(now.plus_ms(PERMIT_IDLE_MS));
+            permit.expires_at = permit.expires_at.max(now + PERMIT_IDLE_TIMEOUT);
         }
     }
 
@@ -183,28 +184,28 @@ impl Repair {
 
         let withholds_state = self.withholds_state();
         let donor = &mut self.donor;
-        let ttl_ms = members
-            .get(receiver)
-            .map_or(PERMIT_IDLE_MS, |peer| peer.stall_timeout_ms(PERMIT_IDLE_MS));
+        let ttl = members.get(receiver).map_or(PERMIT_IDLE_TIMEOUT, |peer| {
+            peer.stall_timeout(PERMIT_IDLE_TIMEOUT)
+        });
 
         // Sessions that share a thin link all finish late, so receivers should spread over the donors. The other permits
         // are for joining gateways, which cannot serve requests until they have a replica.
         let is_joining = members.get(receiver).and_then(Peer::phase) == Some(Phase::Joining);
         let permits_max = if is_joining { ctx.sizes.permits } else { 1 };
 
-        if withholds_state || !donor.try_admit(ctx.now, receiver, session, permits_max, ttl_ms) {
+        if withholds_state || !donor.try_admit(ctx.now, receiver, session, permits_max, ttl) {
             return Err(RepairDeferred {
                 session,
-                retry_after_ms: PERMIT_RETRY_MS,
+                retry_after_ms: millis(PERMIT_RETRY_DELAY),
                 has_permit: false,
             });
         }
 
-        let wait_ms = donor.budget.wait_ms(ctx.now, ctx.sizes.repair_bytes_per_s);
-        if wait_ms > 0 {
+        let wait = donor.budget.wait(ctx.now, ctx.sizes.repair_bytes_per_s);
+        if !wait.is_zero() {
             return Err(RepairDeferred {
                 session,
-                retry_after_ms: wait_ms,
+                retry_after_ms: millis(wait),
                 has_permit: true,
             });
         }
@@ -297,17 +298,18 @@ impl ByteBudget {
     }
 
     /// Refills the bucket, and returns how long it will take for the balance to become positive, or 0 if it already is.
-    pub(crate) fn wait_ms(&mut self, now: MonoTime, bytes_per_s: u64) -> u64 {
+    pub(crate) fn wait(&mut self, now: MonoTime, bytes_per_s: u64) -> Duration {
         let bytes_per_s = i64::try_from(bytes_per_s.max(1)).unwrap_or(i64::MAX);
         self.refill(now, bytes_per_s);
         if self.balance > 0 {
-            return 0;
+            return Duration::ZERO;
         }
 
         let bytes_needed = (1 - self.balance).unsigned_abs();
-        bytes_needed
+        let wait_ms = bytes_needed
             .saturating_mul(1_000)
-            .div_ceil(bytes_per_s.unsigned_abs())
+            .div_ceil(bytes_per_s.unsigned_abs());
+        Duration::from_millis(wait_ms)
     }
 
     fn refill(&mut self, now: MonoTime, bytes_per_s: i64) {
@@ -332,39 +334,44 @@ impl ByteBudget {
 mod tests {
     use super::*;
 
+    fn wait_ms(budget: &mut ByteBudget, now_ms: u64, bytes_per_s: u64) -> u64 {
+        millis(budget.wait(MonoTime::from_ms(now_ms), bytes_per_s))
+    }
+
     #[test]
     fn an_excess_is_compensated_at_the_stated_rate() {
         let mut budget = ByteBudget::new(MonoTime::from_ms(0));
-        assert_eq!(budget.wait_ms(MonoTime::from_ms(0), 1_000), 0);
+        assert_eq!(wait_ms(&mut budget, 0, 1_000), 0);
         budget.spend(3_000);
-        let wait = budget.wait_ms(MonoTime::from_ms(0), 1_000);
+        let wait = wait_ms(&mut budget, 0, 1_000);
         assert_eq!(wait, 2_001);
-        assert_eq!(budget.wait_ms(MonoTime::from_ms(2_000), 1_000), 1);
-        assert_eq!(budget.wait_ms(MonoTime::from_ms(wait), 1_000), 0);
+        assert_eq!(wait_ms(&mut budget, 2_000, 1_000), 1);
+        assert_eq!(wait_ms(&mut budget, wait, 1_000), 0);
         budget.spend(1);
         assert_eq!(
-            budget.wait_ms(MonoTime::from_ms(60_000), 1_000),
+            wait_ms(&mut budget, 60_000, 1_000),
             0,
             "at most one second is saved up"
         );
         budget.spend(1_000);
-        assert_eq!(budget.wait_ms(MonoTime::from_ms(60_000), 1_000), 1);
+        assert_eq!(wait_ms(&mut budget, 60_000, 1_000), 1);
     }
 
     #[test]
     fn a_rate_below_a_byte_per_millisecond_is_not_lost_to_rounding() {
         let mut budget = ByteBudget::new(MonoTime::from_ms(0));
-        assert_eq!(budget.wait_ms(MonoTime::from_ms(0), 100), 0);
+        assert_eq!(wait_ms(&mut budget, 0, 100), 0);
         budget.spend(110);
-        let waits = (1..=200).find(|ms| budget.wait_ms(MonoTime::from_ms(*ms), 100) == 0);
+        let waits = (1..=200).find(|ms| wait_ms(&mut budget, *ms, 100) == 0);
         assert_eq!(waits, Some(110));
     }
 
     #[test]
     fn a_new_session_replaces_the_permit_of_the_old_one_and_others_wait() {
         let mut donor = Donor::new(MonoTime::default());
+        let ttl = Duration::from_millis(100);
         let mut admit = |ms, receiver, session| {
-            donor.try_admit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, 100)
+            donor.try_admit(MonoTime::from_ms(ms), ReplicaId(receiver), session, 2, ttl)
         };
         assert!(admit(0, 1, 1) && admit(0, 2, 1) && !admit(0, 3, 1));
         assert!(admit(0, 1, 2) && !admit(0, 3, 1), "in place of its first");

@@ -21,14 +21,13 @@
 //! with the gateway that wrote it, the replica eventually gives up on that target (P6).
 //!
 //! [`donor`] implements the other side of a session.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 mod donor;
 mod saved_state;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use covey_crdt::codec::decode_reply;
 use covey_crdt::id::ReplicaId;
@@ -40,27 +39,27 @@ use self::donor::Donor;
 use self::saved_state::SavedState;
 use self::session::Session;
 use crate::context::Context;
-use crate::input::MonoTime;
 use crate::limits::{
-    ALL_JOINING_MS, JOIN_ALONE_AFTER_MS, MAINTENANCE_MS, REPAIR_TIMEOUT_MS, RETRY_AFTER_MS_MAX,
-    STUCK_MS,
+    ALL_JOINING_WAIT, JOIN_ALONE_AFTER, MAINTENANCE_PERIOD, REPAIR_TIMEOUT, RETRY_AFTER_MAX,
+    STUCK_AFTER,
 };
 use crate::log::Logs;
 use crate::members::{Members, Peer};
-use crate::observe::mesh_event::{AbortReason, MeshEvent, RepairReason};
+use crate::mesh_event::{AbortReason, MeshEvent, RepairReason};
 use crate::output::NewReplicaId;
 use crate::phase::Phase;
+use crate::time::{MonoTime, millis};
 use crate::version_vector::decode_positions;
 use crate::wire::{RepairDeferred, RepairReply};
 
-/// How long to avoid a donor after a failed session, in milliseconds.
-const AVOID_FAILED_MS: u64 = 1_000;
-/// How long to avoid a donor that was much slower than the alternatives, in milliseconds.
-const AVOID_SLOW_MS: u64 = 10_000;
-/// How long to avoid a donor whose state has timestamps in the future, in milliseconds.
-const AVOID_FUTURE_MS: u64 = 5_000;
+/// How long to avoid a donor after a failed session.
+const AVOID_FAILED_FOR: Duration = Duration::from_secs(1);
+/// How long to avoid a donor that was much slower than the alternatives.
+const AVOID_SLOW_FOR: Duration = Duration::from_secs(10);
+/// How long to avoid a donor whose state has timestamps in the future.
+const AVOID_FUTURE_FOR: Duration = Duration::from_secs(5);
 /// Divides the overdue limit while a joining gateway has received nothing from its donor.
-const SILENT_DONOR_DIVISOR: u64 = 16;
+const SILENT_DONOR_DIVISOR: u32 = 16;
 
 /// A node's repair state, both as a receiver and as a donor.
 #[derive(Clone, Debug)]
@@ -74,7 +73,7 @@ pub(crate) struct Repair {
     all_joining_since: Option<MonoTime>,
     session: Option<Session>,
     /// A donor is abandoned once its replies have been this much later, in total, than another donor's would have been.
-    overdue_ms_max: u64,
+    overdue_max: Duration,
     /// The log positions that the version vector must reach before the replica is clean.
     targets: BTreeMap<ReplicaId, u64>,
     /// How many ops the version vector lacked to reach all targets, when that was last computed.
@@ -99,7 +98,7 @@ impl Repair {
             started_at: now,
             all_joining_since: None,
             session: None,
-            overdue_ms_max: REPAIR_TIMEOUT_MS,
+            overdue_max: REPAIR_TIMEOUT,
             targets: BTreeMap::new(),
             ops_to_targets: 0,
             targets_changed_at: now,
@@ -221,7 +220,7 @@ impl Repair {
         // Merging a timestamp from the future would drag our hybrid logical clock along with it (P18).
         let is_from_future = reply.newest().is_some_and(|newest| ctx.is_future(newest));
         if is_from_future && !mutant::is_active("future-slice-accepted") {
-            members.avoid_donor(from, ctx.now.plus_ms(AVOID_FUTURE_MS));
+            members.avoid_donor(from, ctx.now + AVOID_FUTURE_FOR);
             return self.abort(ctx, AbortReason::FutureTimestamp);
         }
 
@@ -253,7 +252,7 @@ impl Repair {
 
     /// Aborts the session and closes the link after an invalid reply.
     fn reject_reply(&mut self, ctx: &mut Context, members: &mut Members, donor: ReplicaId) {
-        members.avoid_donor(donor, ctx.now.plus_ms(AVOID_FAILED_MS));
+        members.avoid_donor(donor, ctx.now + AVOID_FAILED_FOR);
         self.abort(ctx, AbortReason::Malformed);
         ctx.reject_frame(donor);
     }
@@ -329,7 +328,7 @@ impl Repair {
             return;
         };
         debug_assert!(session.is_done());
-        self.overdue_ms_max = REPAIR_TIMEOUT_MS;
+        self.overdue_max = REPAIR_TIMEOUT;
         self.is_partial = false;
         self.busy_donors.clear();
         self.saved.on_session_done();
@@ -429,13 +428,13 @@ impl Repair {
         if peer_phases.peek().is_none() {
             // We have not heard from any peer, so this may be the only gateway.
             self.all_joining_since = None;
-            if ctx.now.since_ms(self.started_at) >= JOIN_ALONE_AFTER_MS {
+            if ctx.now.since(self.started_at) >= JOIN_ALONE_AFTER {
                 self.mark_joined(ctx);
             }
         } else if peer_phases.all(|phase| phase == Phase::Joining) {
             // The whole mesh is starting up, and some gateway has to go first.
             let since = *self.all_joining_since.get_or_insert(ctx.now);
-            if ctx.now.since_ms(since) >= ALL_JOINING_MS {
+            if ctx.now.since(since) >= ALL_JOINING_WAIT {
                 self.mark_joined(ctx);
             }
         } else {
@@ -444,12 +443,12 @@ impl Repair {
         }
     }
 
-    /// Gives up on the targets if they have not changed for [`STUCK_MS`] (P6). The missing ops were presumably lost
+    /// Gives up on the targets if they have not changed for [`STUCK_AFTER`] (P6). The missing ops were presumably lost
     /// when their writers failed. Their effects stay in the replica.
     fn drop_lost_targets(&mut self, ctx: &mut Context) {
         let is_stuck = !self.targets.is_empty()
             && !self.is_running()
-            && ctx.now.since_ms(self.targets_changed_at) >= STUCK_MS;
+            && ctx.now.since(self.targets_changed_at) >= STUCK_AFTER;
 
         if is_stuck && !mutant::is_active("targets-kept") {
             ctx.record_event(MeshEvent::TargetsDropped {
@@ -463,15 +462,15 @@ impl Repair {
     ///
     /// Comparing digests is not enough to detect lost ops, because version vectors are rarely equal in a busy mesh.
     fn start_periodic(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        let period_ms = ctx.sizes.periodic_repair_ms;
+        let period = Duration::from_millis(ctx.sizes.periodic_repair_ms);
         let due_at = *self
             .next_periodic_at
-            .get_or_insert_with(|| ctx.jittered_deadline(period_ms));
+            .get_or_insert_with(|| ctx.jittered_deadline(period));
         if due_at > ctx.now || !self.has_joined || mutant::is_active("no-periodic-repair") {
             return;
         }
 
-        self.next_periodic_at = Some(ctx.jittered_deadline(period_ms));
+        self.next_periodic_at = Some(ctx.jittered_deadline(period));
         let donors = members.donors(ctx.now);
         if let Some(donor) = ctx.pick_random(&donors) {
             self.start(ctx, logs, donor, RepairReason::Periodic);
@@ -525,15 +524,15 @@ impl Repair {
 
         let is_refusal = message.retry_after_ms == 0;
         if is_refusal {
-            members.avoid_donor(from, ctx.now.plus_ms(AVOID_FAILED_MS));
+            members.avoid_donor(from, ctx.now + AVOID_FAILED_FOR);
             return self.abort(ctx, AbortReason::Refused);
         }
 
-        let retry_after_ms = message.retry_after_ms.min(RETRY_AFTER_MS_MAX);
-        let retry_at = ctx.now.plus_ms(retry_after_ms);
+        let retry_after = Duration::from_millis(message.retry_after_ms).min(RETRY_AFTER_MAX);
+        let retry_at = ctx.now + retry_after;
         ctx.record_event(MeshEvent::RepairDeferred {
             donor: from,
-            retry_after_ms,
+            retry_after_ms: millis(retry_after),
         });
 
         // Stay with a donor that has already sent state, or that admitted the session and is only rate limiting it.
@@ -582,17 +581,17 @@ impl Repair {
             return;
         }
 
-        let stalled_ms = session.stalled_ms(ctx.now, donor);
-        if stalled_ms >= donor.stall_timeout_ms(REPAIR_TIMEOUT_MS) {
-            members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_FAILED_MS));
+        let stalled_for = session.stalled_for(ctx.now, donor);
+        if stalled_for >= donor.stall_timeout(REPAIR_TIMEOUT) {
+            members.avoid_donor(session.donor, ctx.now + AVOID_FAILED_FOR);
             return self.abort(ctx, AbortReason::Timeout);
         }
 
         // During a rolling update, a new gateway often picks a donor that has just stopped. Give up sooner if nothing
         // has arrived yet, since switching then loses nothing.
-        let mut overdue_ms_max = self.overdue_ms_max;
+        let mut overdue_max = self.overdue_max;
         if !self.has_joined && session.has_received_nothing() {
-            overdue_ms_max /= SILENT_DONOR_DIVISOR;
+            overdue_max /= SILENT_DONOR_DIVISOR;
         }
 
         // A timeout alone would not bound the convergence time (I10): a donor that stalls repeatedly can meet every
@@ -606,16 +605,16 @@ impl Repair {
         let mut alternatives = alternatives
             .into_iter()
             .filter_map(|peer| members.get(peer));
-        if alternatives.any(|peer| stalled_ms >= peer.retry_timeout_ms()) {
-            session.overdue_ms += MAINTENANCE_MS;
+        if alternatives.any(|peer| stalled_for >= peer.retry_timeout()) {
+            session.overdue += MAINTENANCE_PERIOD;
         }
-        if session.overdue_ms >= overdue_ms_max {
+        if session.overdue >= overdue_max {
             // Double the limit, so that a session eventually completes even if every donor is slow or only this one has
             // the state.
-            self.overdue_ms_max = self.overdue_ms_max.saturating_mul(2);
+            self.overdue_max = self.overdue_max.saturating_mul(2);
 
             // The writer of the missing ops is always furthest ahead, which could lead straight back to this donor.
-            members.avoid_donor(session.donor, ctx.now.plus_ms(AVOID_SLOW_MS));
+            members.avoid_donor(session.donor, ctx.now + AVOID_SLOW_FOR);
             self.abort(ctx, AbortReason::Timeout);
         }
     }

@@ -5,6 +5,7 @@
 //! sends separately if it believes that the receiver lacks them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::codec::encode_request;
 use covey_crdt::digest::Digest;
@@ -14,11 +15,11 @@ use serde_bytes::ByteBuf;
 
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::MonoTime;
 use crate::limits::{REPLIES_PER_REQUEST, REQUEST_BYTES_MIN};
 use crate::log::Logs;
 use crate::members::Peer;
-use crate::observe::mesh_event::{RepairCost, RepairReason};
+use crate::mesh_event::{RepairCost, RepairReason};
+use crate::time::MonoTime;
 use crate::wire::{Message, RepairEnd, RepairReply, RepairRequest};
 
 /// A repair session in progress.
@@ -42,7 +43,7 @@ pub(super) struct Session {
     pub(super) has_merged: bool,
     pub(super) cost: RepairCost,
     /// Total time spent waiting for replies that another donor would already have sent.
-    pub(super) overdue_ms: u64,
+    pub(super) overdue: Duration,
     /// When the wait for the next reply started.
     waiting_since: MonoTime,
     /// When to retry a request that the donor deferred.
@@ -75,7 +76,7 @@ impl Session {
             donor_vector: BTreeMap::new(),
             has_merged: false,
             cost: RepairCost::default(),
-            overdue_ms: 0,
+            overdue: Duration::ZERO,
             waiting_since: ctx.now,
             retry_at: None,
             // A routine session mostly finds the placements that are in transit, whose hashes arrive with their ops.
@@ -196,7 +197,7 @@ impl Session {
     }
 
     /// Returns how long the session has been waiting for a donor that shows no sign of sending a reply.
-    pub(super) fn stalled_ms(&self, now: MonoTime, donor: &Peer) -> u64 {
-        donor.bulk.stalled_ms(now, self.waiting_since)
+    pub(super) fn stalled_for(&self, now: MonoTime, donor: &Peer) -> Duration {
+        donor.bulk.stalled_for(now, self.waiting_since)
     }
 }

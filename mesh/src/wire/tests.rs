@@ -8,17 +8,17 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::clock::MeshClock;
-use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::input::MonoTime;
 use crate::input::{Batch, Problem, RoutingStats, sanitize_text};
 use crate::limits::{
     BATCH_BYTES_MAX, SEQ_MAX, SUMMARY_BATCHES_MAX, SUMMARY_FEEDS, SUMMARY_NAMES_MAX,
     SUMMARY_OUTCOMES_MAX, SUMMARY_PEERS_MAX, SUMMARY_PROBLEMS_MAX, SUMMARY_SETTINGS_MAX,
     SUMMARY_WORKERS,
 };
-use crate::observe::seeds::{SeedId, SeedRecord};
-use crate::observe::summary::{Counters, FeedSummary, PeerSummary, ReplicaCounts, WorkerSummary};
 use crate::phase::Phase;
+use crate::reports::seeds::{SeedId, SeedRecord};
+use crate::reports::summary::{Counters, FeedSummary, PeerSummary, ReplicaCounts, WorkerSummary};
+use crate::subscriber::{FeedHealth, FeedReport, Role};
+use crate::time::MonoTime;
 use covey_crdt::timestamp::WallMs;
 
 const GOLDEN: &str = include_str!("../../tests/golden/frames-6.txt");
@@ -258,7 +258,7 @@ fn summary() -> Summary {
         peers: vec![peer],
         workers: vec![worker],
         feeds: vec![feed],
-        omitted: Some(crate::observe::summary::OmittedPeers {
+        omitted: Some(crate::reports::summary::OmittedPeers {
             count: 239,
             last_seen_ms: 790,
         }),

@@ -208,7 +208,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "touch-ignores-watermark",
         found_by: FoundBy::Swarm(25),
-        description: "a late touch restores blocks at or below the watermark",
+        description: "a late placement restores blocks at or below the watermark",
     },
     Mutant {
         name: "vector-jumps-back",

@@ -4,9 +4,10 @@
 //! an anti-entropy transfer, in which a gateway fetches missing state from a peer called the donor.
 
 use covey_mesh::limits::{
-    ALL_JOINING_MS, EXCHANGE_MS, JOIN_ALONE_AFTER_MS, PERMIT_RETRY_MS, REPAIR_TIMEOUT_MS,
-    SETTLE_MS, STUCK_MS, Sizes, TAKEOVER_MS,
+    ALL_JOINING_WAIT, EXCHANGE_PERIOD, JOIN_ALONE_AFTER, PERMIT_RETRY_DELAY, REPAIR_TIMEOUT,
+    SETTLE_TIME, STUCK_AFTER, Sizes, TAKEOVER_DELAY,
 };
+use covey_mesh::time::millis;
 
 use crate::scenario::{Defect, Plan};
 
@@ -19,22 +20,22 @@ const RECONNECT_MS: u64 = 1_500;
 /// repair session to time out, and replicas to give up twice on operations that were lost (rule P6).
 pub const CONVERGE_MS: u64 = LINKS_DOWN_MS
     + RECONNECT_MS
-    + JOIN_ALONE_AFTER_MS
-    + ALL_JOINING_MS
-    + REPAIR_TIMEOUT_MS
-    + PERMIT_RETRY_MS
-    + 2 * STUCK_MS
-    + 4 * EXCHANGE_MS;
+    + millis(JOIN_ALONE_AFTER)
+    + millis(ALL_JOINING_WAIT)
+    + millis(REPAIR_TIMEOUT)
+    + millis(PERMIT_RETRY_DELAY)
+    + 2 * millis(STUCK_AFTER)
+    + 4 * millis(EXCHANGE_PERIOD);
 
 /// Extra time when KV events are enabled. Allows for subscriber roles to settle, a handoff and replays to fail, and a
 /// standby subscriber to take over.
-const FEEDS_MS: u64 = 2 * SETTLE_MS + TAKEOVER_MS + 20_000;
+const FEEDS_MS: u64 = 2 * millis(SETTLE_TIME) + millis(TAKEOVER_DELAY) + 20_000;
 
 /// Returns the part of the convergence bound that is known before the run starts.
 pub(super) fn initial_ms(plan: &Plan) -> u64 {
     let defect_delays_ms = plan.broken.iter().filter_map(|broken| match broken.defect {
         // A stalled donor is abandoned after the session timeout, and each stall can outlast that timeout.
-        Defect::Slow { for_ms, .. } => Some(for_ms + REPAIR_TIMEOUT_MS),
+        Defect::Slow { for_ms, .. } => Some(for_ms + millis(REPAIR_TIMEOUT)),
         Defect::Dead
         | Defect::Isolated
         | Defect::NoInbound

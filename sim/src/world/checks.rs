@@ -11,9 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_mesh::input::counted_restarts;
-use covey_mesh::limits::{CLOCK_SKEW_MS_MAX, REPLICA_AHEAD_MS_MAX};
+use covey_mesh::limits::{CLOCK_SKEW_MAX, REPLICA_AHEAD_MAX};
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
+use covey_mesh::time::millis;
 use covey_status::out_of_sync_reason;
 
 use super::World;
@@ -251,8 +252,8 @@ impl World {
         };
 
         let time = node.time(self.mono_time(slot_index));
-        let accepted_ms = time.max(slot.latest_time).0 + CLOCK_SKEW_MS_MAX;
-        let limit_ms = accepted_ms.min(time.0 + REPLICA_AHEAD_MS_MAX) + 10;
+        let accepted_ms = time.max(slot.latest_time).0 + millis(CLOCK_SKEW_MAX);
+        let limit_ms = accepted_ms.min(time.0 + millis(REPLICA_AHEAD_MAX)) + 10;
         let newest_per_holder = node.replica().holders().map(|(worker, _, placed)| {
             let last = placed
                 .segments(None)

@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_mesh::input::Load;
 use covey_mesh::input::counted_restarts;
-use covey_mesh::limits::TIME_TOLERANCE_MS;
+use covey_mesh::limits::TIME_TOLERANCE;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
+use covey_mesh::time::millis;
 
 use super::World;
 use super::checks::INCARNATIONS_MAX;
@@ -49,7 +50,7 @@ impl World {
             let other_time = other.time(self.mono_time(other_index));
             let difference_ms = one_time.0.abs_diff(other_time.0);
             // No gateway can notice a difference that its round trip could explain.
-            if difference_ms > TIME_TOLERANCE_MS.max(self.network.longest_round_trip_ms()) {
+            if difference_ms > millis(TIME_TOLERANCE).max(self.network.longest_round_trip_ms()) {
                 return format!(
                     "the mesh times of {} and {} differ by {difference_ms} ms",
                     one_slot.name, other_slot.name

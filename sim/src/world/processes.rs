@@ -5,6 +5,8 @@
 //! start gets a new replica ID, the identity under which the node writes. Snapshots are hazardous because they bring
 //! back a replica ID that has already been used.
 
+use std::time::Duration;
+
 use covey_crdt::id::ReplicaId;
 use covey_crdt::timestamp::MeshMs;
 use covey_mesh::host::Host;
@@ -86,7 +88,7 @@ impl World {
         let state = &mut self.slots[slot];
         let config = NodeConfig {
             cluster: "sim".to_owned(),
-            placement_ttl_ms: self.plan.idle_ms,
+            placement_ttl: Duration::from_millis(self.plan.idle_ms),
             expect_peers: self.plan.has_mesh(),
             zone,
             ..NodeConfig::new(state.name.clone())

@@ -6,7 +6,8 @@
 //! entry, restarts the measurement. *Held* operations were received but cannot be applied yet, for example because
 //! their timestamps are in the future.
 
-use covey_mesh::limits::{EXCHANGE_MS, SUMMARY_MS, SUMMARY_WORKERS, Sizes};
+use covey_mesh::limits::{EXCHANGE_PERIOD, SUMMARY_PERIOD, SUMMARY_WORKERS, Sizes};
+use covey_mesh::time::millis;
 
 use super::World;
 
@@ -194,13 +195,14 @@ impl World {
             .collect();
         let peers = healthy.len() as u64 - 1;
 
-        let exchanges = peers * (elapsed_ms * EXCHANGES_PERCENT / 100 / EXCHANGE_MS + 2);
+        let exchanges =
+            peers * (elapsed_ms * EXCHANGES_PERCENT / 100 / millis(EXCHANGE_PERIOD) + 2);
         let feeds = if self.feeds.is_some() {
             self.engines.len() as u64
         } else {
             0
         };
-        let summaries = peers * (elapsed_ms * SUMMARIES_PERCENT / 100 / SUMMARY_MS + 1);
+        let summaries = peers * (elapsed_ms * SUMMARIES_PERCENT / 100 / millis(SUMMARY_PERIOD) + 1);
 
         let rows = self.engines.len().min(SUMMARY_WORKERS) as u64 + feeds;
         let summary_bytes = SUMMARY_BASE_BYTES

@@ -4,9 +4,10 @@
 //! A `slot` is the index of a gateway's simulated machine, and a node is its mesh state machine.
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::limits::{CLOCK_READING_TTL_MS, TIME_TOLERANCE_MS};
+use covey_mesh::limits::{CLOCK_READING_TTL, TIME_TOLERANCE};
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
+use covey_mesh::time::millis;
 
 use super::World;
 use crate::check::invariants::Violation;
@@ -66,9 +67,9 @@ impl World {
         let allies = self.nodes().filter(|(index, other_slot, other)| {
             // A peer that has only just adopted this time may not have been able to say so yet.
             let is_settled =
-                self.now_us - other_slot.time_adopted_us > CLOCK_READING_TTL_MS * 1_000;
+                self.now_us - other_slot.time_adopted_us > millis(CLOCK_READING_TTL) * 1_000;
             let time_ms = other.time(self.mono_time(*index)).0;
-            let shares_time = time_ms.abs_diff(old_time_ms) <= TIME_TOLERANCE_MS / 2;
+            let shares_time = time_ms.abs_diff(old_time_ms) <= millis(TIME_TOLERANCE) / 2;
             is_settled && shares_time && is_in_contact(other)
         });
 

@@ -123,7 +123,7 @@ impl World {
         }
 
         self.oracle.accept(&worker, &incarnation, &placement.chain);
-        let place = Local::Place {
+        let place = Local::Placement {
             worker,
             keyspace: placement.keyspace,
             incarnation,

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use covey_engine::BLOCK_TOKENS;
-use covey_mesh::feed::Role as FeedRole;
 use covey_mesh::status::Status;
+use covey_mesh::subscriber::Role as FeedRole;
 use futures_util::future::join_all;
 use serde::Deserialize;
 

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use covey_mesh::limits::LOG_AGE_MS;
+use covey_mesh::limits::LOG_AGE_MAX;
+use covey_mesh::time::millis;
 use covey_simulator::compare::{Results, compare};
 use covey_simulator::scenario::file::{Overrides, Scenario};
 use rayon::prelude::*;
@@ -70,7 +71,7 @@ pub(crate) fn check_healing(gateways: u64, cut_s: u64) {
 
         // That time covers only the updates from before the cut ended, so check the later ones too. A repair and the
         // pull that follows it both carry those, which takes longer on the thinnest links (see `docs/protocol.md`).
-        let needs_repair = cut_s * 1_000 > LOG_AGE_MS;
+        let needs_repair = cut_s * 1_000 > millis(LOG_AGE_MAX);
         if needs_repair && factor < 2.0 {
             return;
         }

@@ -200,7 +200,7 @@ fn write_replica(dir: &Path, workers: u64) {
         {
             let blocks = (first..first + PROMPT_BLOCKS)
                 .map(|block| BlockHash(xxh3_64(&block.to_le_bytes())));
-            assert!(mesh.submit(Local::Place {
+            assert!(mesh.submit(Local::Placement {
                 worker: worker.clone(),
                 keyspace: Arc::clone(&keyspace),
                 incarnation: Incarnation::unknown().next(boot_id.clone()),

@@ -209,9 +209,8 @@ async fn a_zone_without_workers_uses_the_others_until_they_return() {
 }
 
 mod slow {
-    use std::time::Duration;
 
-    use covey_mesh::limits::UNLISTED_MS;
+    use covey_mesh::limits::UNLISTED_GRACE;
 
     use super::*;
 
@@ -278,7 +277,7 @@ mod slow {
 
         // The length of the cut is the fault, so there is no condition to wait for.
         fleet.cut_off(EU);
-        tokio::time::sleep(Duration::from_millis(UNLISTED_MS * 3 / 2)).await;
+        tokio::time::sleep(UNLISTED_GRACE * 3 / 2).await;
         let shown = fleet.gateways[EU].page("/api/workers").await;
         assert!(shown.contains("w0") && !shown.contains("w2"), "{shown}");
 

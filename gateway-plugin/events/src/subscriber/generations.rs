@@ -14,8 +14,8 @@
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
 use covey_crdt::stored::{Generation, StoredKey};
-use covey_mesh::feed::Role;
 use covey_mesh::input::MonoTime;
+use covey_mesh::subscriber::Role;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::super::cache::{EngineCache, LaneChange};

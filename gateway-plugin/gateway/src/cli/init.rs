@@ -13,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use covey_mesh::settings::{InvalidAddress, split_address};
+use covey_mesh::net_config::{InvalidAddress, split_address};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use covey::MeshSettings as Mesh;
 use covey_crdt::id::GatewayName;
-use covey_mesh::settings::split_address;
+use covey_mesh::net_config::split_address;
 use covey_mesh_net::{Advertise, NetConfig};
 use covey_router::is_localhost;
 use serde::Deserialize;

@@ -1,6 +1,6 @@
 //! Passes the placements of all gateways to the cache curves of their pools.
 
-use covey_crdt::change::Touched;
+use covey_crdt::change::AppliedPlacement;
 
 use crate::clock::Instant;
 use crate::config::Role;
@@ -8,16 +8,20 @@ use crate::index::{Index, IndexSnapshot};
 use crate::workers::{FleetSnapshot, Pool};
 
 /// Counts a placement. Placements of models that this gateway does not serve are ignored.
-pub(crate) fn record(touched: &Touched, fleet: &FleetSnapshot, index: &Index, now: Instant) {
-    let keyspace = &touched.keyspace;
+pub(crate) fn record(
+    placement: &AppliedPlacement,
+    fleet: &FleetSnapshot,
+    index: &Index,
+    now: Instant,
+) {
+    let keyspace = &placement.keyspace;
     if keyspace.is_kv_cache()
         && let Some(model) = fleet.models().find(Some(keyspace.model.as_str()))
     {
         let pool = model.pool();
-        pool.state
-            .curve
-            .lock()
-            .record(touched, now, || capacity_tokens(pool, fleet, &index.load()));
+        pool.state.curve.lock().record(placement, now, || {
+            capacity_tokens(pool, fleet, &index.load())
+        });
     }
 }
 

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use covey_crdt::change::Touched;
+use covey_crdt::change::AppliedPlacement;
 use covey_crdt::hash::BlockHash;
 
 use crate::clock::Instant;
@@ -119,7 +119,7 @@ impl LastHolders {
     /// already had.
     pub(crate) fn record(
         &self,
-        touched: &Touched,
+        placement: &AppliedPlacement,
         worker: &Worker,
         index: &IndexSnapshot,
         now: Instant,
@@ -128,12 +128,12 @@ impl LastHolders {
             | u64::from(worker.no().0 as u16) << 16
             | u64::from(wrapping_seconds(now));
 
-        for depth in grid(touched.blocks(), GRID_BITS) {
-            if let Some(hash) = touched.hash(depth) {
+        for depth in grid(placement.blocks(), GRID_BITS) {
+            if let Some(hash) = placement.hash(depth) {
                 self.slot(hash)
                     .store(tag(hash.0) | value, Ordering::Relaxed);
             }
-            if depth <= touched.held_blocks {
+            if depth <= placement.held_blocks {
                 break;
             }
         }
@@ -151,10 +151,10 @@ impl LastHolders {
     }
 
     /// Returns the last holder of the blocks that a placement adds to its worker. Call this before [`Self::record`].
-    pub(crate) fn previous(&self, touched: &Touched) -> Option<LastHolder> {
-        let mut depths =
-            grid(touched.prompt_blocks, GRID_BITS).take_while(|depth| *depth > touched.held_blocks);
-        depths.find_map(|depth| self.find(touched.hash(depth)?))
+    pub(crate) fn previous(&self, placement: &AppliedPlacement) -> Option<LastHolder> {
+        let mut depths = grid(placement.prompt_blocks, GRID_BITS)
+            .take_while(|depth| *depth > placement.held_blocks);
+        depths.find_map(|depth| self.find(placement.hash(depth)?))
     }
 
     fn find(&self, hash: BlockHash) -> Option<LastHolder> {

@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{GatewayName, ModelName, WorkerId, ZoneName};
 use covey_crdt::limits::BLOCK_UNITS_MAX;
-use covey_mesh::settings::{NetConfig, StateConfig};
+use covey_mesh::net_config::{NetConfig, StateConfig};
 use covey_prompt::Tokenizer;
 use http::HeaderValue;
 use ipnet::IpNet;

@@ -96,7 +96,7 @@ impl Op {
         Some(match change {
             Change::Unused { .. }
             | Change::RunMerged { .. }
-            | Change::Touched(_)
+            | Change::Placement(_)
             | Change::Expired { .. } => return None,
 
             Change::Run { run, start, hashes } => Self::Run { run, start, hashes },

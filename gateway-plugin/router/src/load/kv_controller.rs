@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::kv_meter::{Interval, KvMeter, Placement, Reading};
+use super::kv_meter::{Interval, KvMeter, PlacedPrompt, Reading};
 use crate::clock::{Instant, seconds};
 use crate::tuning::Tuning;
 
@@ -141,7 +141,7 @@ impl KvController {
     }
 
     /// Records a prompt that the worker has computed for any gateway.
-    pub(crate) fn on_placement(&mut self, placement: Placement) {
+    pub(crate) fn on_placement(&mut self, placement: PlacedPrompt) {
         self.meter.on_placement(placement);
     }
 

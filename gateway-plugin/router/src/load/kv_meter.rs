@@ -25,7 +25,7 @@ const UNQUEUED_PREFILL_TIME_MAX: f64 = 0.7;
 
 /// A prompt that a worker has computed, in tokens as the gateways estimate them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Placement {
+pub(crate) struct PlacedPrompt {
     pub(crate) tokens: f64,
     /// The cached part of a prefix that many conversations share.
     pub(crate) shared_tokens: f64,
@@ -134,7 +134,7 @@ struct Totals {
 }
 
 impl KvMeter {
-    pub(super) fn on_placement(&mut self, placement: Placement) {
+    pub(super) fn on_placement(&mut self, placement: PlacedPrompt) {
         let Some(current) = &mut self.current else {
             return;
         };
@@ -398,7 +398,7 @@ mod tests {
         let mut last = None;
         for count in 0..20 {
             for _ in 0..10 {
-                meter.on_placement(Placement {
+                meter.on_placement(PlacedPrompt {
                     tokens: 1_000.0,
                     shared_tokens: 0.0,
                     repeated_tokens: 900.0,

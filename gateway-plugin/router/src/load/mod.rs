@@ -25,7 +25,7 @@ pub(crate) use self::decoding::Decoding;
 pub(crate) use self::external_load::Averages;
 use self::external_load::ExternalLoad;
 pub(crate) use self::kv_controller::{Control, KvController};
-pub(crate) use self::kv_meter::{Placement, Reading};
+pub(crate) use self::kv_meter::{PlacedPrompt, Reading};
 pub(crate) use self::progress::PrefillRate;
 use self::progress::Progress;
 pub(crate) use self::reservations::ReservationId;

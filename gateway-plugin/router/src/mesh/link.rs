@@ -273,7 +273,7 @@ impl MeshLink {
             return;
         }
 
-        let placement = Local::Place {
+        let placement = Local::Placement {
             worker: worker.clone(),
             keyspace: Arc::clone(keyspace),
             incarnation: incarnation.clone(),

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_crdt::timestamp::MeshMs;
-use covey_mesh::limits::GONE_MS;
+use covey_mesh::limits::GONE_AFTER;
 use covey_mesh::status::Status;
+use covey_mesh::time::millis;
 
 use crate::clock::Clock;
 use crate::workers::Drain;
@@ -101,7 +102,7 @@ pub(crate) fn unreachable_share(status: &Status) -> f64 {
     let mut reachable_by_name: BTreeMap<&str, bool> = BTreeMap::new();
     for peer in &status.peers {
         // The status can keep a silent peer forever, but a dead seed or zone must not affect routing for that long.
-        let is_long_gone = peer.last_seen_ms.is_some_and(|ms| ms >= GONE_MS);
+        let is_long_gone = peer.last_seen_ms.is_some_and(|ms| ms >= millis(GONE_AFTER));
         if !peer.left && !is_long_gone && peer.name != status.name {
             *reachable_by_name.entry(&peer.name).or_default() |= peer.is_reachable();
         }

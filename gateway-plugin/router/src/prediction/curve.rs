@@ -9,7 +9,7 @@ mod stack;
 
 use std::time::Duration;
 
-use covey_crdt::change::Touched;
+use covey_crdt::change::AppliedPlacement;
 use covey_crdt::keyspace::Unit;
 use covey_crdt::limits::BYTES_PER_TOKEN;
 
@@ -88,7 +88,7 @@ impl CacheCurve {
     /// Counts a placement. `capacity_tokens` returns the capacity of the pool, and is called at most once a second.
     pub(crate) fn record(
         &mut self,
-        touched: &Touched,
+        placement: &AppliedPlacement,
         now: Instant,
         capacity_tokens: impl FnOnce() -> Option<u64>,
     ) {
@@ -100,7 +100,7 @@ impl CacheCurve {
         }
 
         if let Some(estimate) = &mut self.estimate {
-            estimate.record(touched);
+            estimate.record(placement);
         }
     }
 
@@ -171,15 +171,15 @@ impl Estimate {
     }
 
     /// Adds a placement to the exact totals, and its sampled blocks to the reuse distance histogram.
-    fn record(&mut self, touched: &Touched) {
+    fn record(&mut self, placement: &AppliedPlacement) {
         // Blocks have the same size here as when placements are counted against a worker's capacity.
-        let block_bytes = match touched.keyspace.unit {
-            Unit::Tokens => touched.keyspace.block_units * BYTES_PER_TOKEN as u32,
-            Unit::Bytes => touched.keyspace.block_units,
+        let block_bytes = match placement.keyspace.unit {
+            Unit::Tokens => placement.keyspace.block_units * BYTES_PER_TOKEN as u32,
+            Unit::Bytes => placement.keyspace.block_units,
         };
-        let held_blocks = touched.held_blocks.min(touched.prompt_blocks);
+        let held_blocks = placement.held_blocks.min(placement.prompt_blocks);
         let counts = &mut self.counts;
-        counts.prompts += f64::from(touched.prompt_blocks) * f64::from(block_bytes);
+        counts.prompts += f64::from(placement.prompt_blocks) * f64::from(block_bytes);
         counts.held += f64::from(held_blocks) * f64::from(block_bytes);
 
         let bucket_bytes = BUCKET_SAMPLES * self.stack.gap_bytes();
@@ -188,7 +188,7 @@ impl Estimate {
         let is_warming_up = self.stack.bytes() < self.capacity_bytes;
 
         self.stack
-            .touch(touched, block_bytes, bytes_max, |reuse: Reuse| {
+            .touch(placement, block_bytes, bytes_max, |reuse: Reuse| {
                 counts.sampled_held += reuse.held_bytes as f64;
 
                 if let Some(distance) = reuse.distance_bytes {

@@ -28,7 +28,7 @@ use crate::end::{End, Failure};
 use crate::engine::ANY_MODEL;
 use crate::rejection::Rejection;
 use crate::scheduler::{
-    Arrival, Grant, Limits, OUTAGE_GRACE, Place, QueueHandle, QueueStatus, SharedScheduler,
+    Arrival, Grant, Limits, OUTAGE_GRACE, QueueHandle, QueuePlace, QueueStatus, SharedScheduler,
     Submission, Verdict,
 };
 use crate::scoring::{Attempt, Candidates, Decision, Moment, Wait, in_grace};
@@ -54,7 +54,7 @@ pub struct Dispatch {
     request: Arc<Request>,
     arrived_at: Instant,
     stage: Stage,
-    place: Place,
+    place: QueuePlace,
     /// Until this time, the request waits for workers that are asleep, or that it has lost after being queued.
     outage_deadline: Option<Instant>,
     /// The total time that the request has waited in this gateway.
@@ -98,7 +98,7 @@ impl Dispatch {
             dispatcher: Arc::clone(dispatcher),
             request: Arc::new(request),
             stage: Stage::Ready,
-            place: Place::default(),
+            place: QueuePlace::default(),
             outage_deadline: None,
             waited: Duration::ZERO,
             waited_for: None,
@@ -874,7 +874,7 @@ impl Dispatch {
         }
 
         if let Some(deadline) = self.cross_check_deadline {
-            place = Place::of_cross_check(deadline);
+            place = QueuePlace::of_cross_check(deadline);
         }
 
         Submission {
@@ -1058,7 +1058,7 @@ impl Dispatch {
         seat.sleep_until(now + pause);
         self.stage = Stage::FindingPool(seat);
         // Any earlier place was in the queue of a pool that no longer serves the request.
-        self.place = Place::default();
+        self.place = QueuePlace::default();
         self.dispatcher.fleet.tick_wanted.raise();
         Ok(())
     }

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_crdt::change::Touched;
+use covey_crdt::change::AppliedPlacement;
 use covey_crdt::mutant;
 use tracing::debug;
 
@@ -15,7 +15,7 @@ use super::shared::Schedulers;
 use crate::accuracy::LastHolders;
 use crate::clock::micros;
 use crate::engine::Report;
-use crate::load::{Decoding, Placement, Scrape};
+use crate::load::{Decoding, PlacedPrompt, Scrape};
 use crate::scoring::History;
 use crate::workers::probing::Measurement;
 use crate::workers::{FleetSnapshot, Worker};
@@ -27,26 +27,26 @@ const SCRAPE_MARGIN: Duration = Duration::from_millis(150);
 pub(crate) fn count_placement(
     fleet: &FleetSnapshot,
     worker: &Worker,
-    touched: &Touched,
+    placement: &AppliedPlacement,
     history: History,
     holders: &LastHolders,
 ) {
     // A stream is placed again with its output, but then without prompt blocks.
-    if touched.prompt_blocks == 0 {
+    if placement.prompt_blocks == 0 {
         return;
     }
     let Some(pool) = fleet.pool_of(worker) else {
         return;
     };
 
-    let block_tokens = pool.state.density.block_tokens(&touched.keyspace);
-    let tokens = |blocks: u32| f64::from(blocks.min(touched.prompt_blocks)) * block_tokens;
-    let held_tokens = tokens(touched.held_blocks.max(history.shared_blocks));
+    let block_tokens = pool.state.density.block_tokens(&placement.keyspace);
+    let tokens = |blocks: u32| f64::from(blocks.min(placement.prompt_blocks)) * block_tokens;
+    let held_tokens = tokens(placement.held_blocks.max(history.shared_blocks));
     let mut lost_tokens = (tokens(history.known_blocks) - held_tokens).max(0.0);
 
     // If the conversation comes from another worker, its miss says nothing about this cache.
     if lost_tokens > 0.0
-        && let Some(holder) = holders.previous(touched)
+        && let Some(holder) = holders.previous(placement)
         && holder.worker() != worker.no()
     {
         if let Some(previous) = fleet.worker(holder.worker()) {
@@ -59,12 +59,16 @@ pub(crate) fn count_placement(
         lost_tokens = 0.0;
     }
 
-    worker.learned.kv_controller.lock().on_placement(Placement {
-        tokens: tokens(touched.prompt_blocks),
-        shared_tokens: tokens(history.shared_blocks.min(touched.held_blocks)),
-        repeated_tokens: held_tokens + lost_tokens - tokens(history.shared_blocks),
-        pause: history.pause,
-    });
+    worker
+        .learned
+        .kv_controller
+        .lock()
+        .on_placement(PlacedPrompt {
+            tokens: tokens(placement.prompt_blocks),
+            shared_tokens: tokens(history.shared_blocks.min(placement.held_blocks)),
+            repeated_tokens: held_tokens + lost_tokens - tokens(history.shared_blocks),
+            pause: history.pause,
+        });
 }
 
 /// Combines a report that this gateway has just read with the gateways' load at that moment.

@@ -74,7 +74,7 @@ pub use self::shared::QueueLengths;
 pub(crate) use self::shared::{QueueHandle, Schedulers, SharedScheduler};
 use self::spillover::Spillover;
 use self::submission::fingerprint;
-pub(crate) use self::submission::{Place, Submission};
+pub(crate) use self::submission::{QueuePlace, Submission};
 use crate::clock::Instant;
 use crate::config::Role;
 use crate::engine::Report;
@@ -113,7 +113,7 @@ pub(crate) enum Arrival {
 /// The state of a request that was queued.
 pub(crate) enum QueueStatus {
     Waiting { has_worker: bool },
-    Decided(Verdict, Place),
+    Decided(Verdict, QueuePlace),
 }
 
 /// The scheduler of one pool.
@@ -130,7 +130,7 @@ pub(crate) struct Scheduler {
     /// The time of each entry's next review.
     timers: BTreeSet<(Instant, TicketId)>,
     /// The verdicts that their requests have not collected yet.
-    decided: Table<TicketId, (Verdict, Place)>,
+    decided: Table<TicketId, (Verdict, QueuePlace)>,
     /// The tasks to wake once the lock is released.
     wakers: Vec<Waker>,
 

@@ -34,7 +34,7 @@ pub(crate) struct Submission {
     /// How long the request has waited before, and for what.
     pub(crate) waited: Duration,
     pub(crate) waited_for: Option<Wait>,
-    pub(crate) place: Place,
+    pub(crate) place: QueuePlace,
     /// Until this time, the request waits if it has no healthy worker.
     pub(crate) worker_deadline: Instant,
     /// The parent of all debug logs about the request.
@@ -43,14 +43,14 @@ pub(crate) struct Submission {
 
 /// A request's place in the queue, which it keeps across attempts (I18).
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct QueuePlace {
     /// The time by which the request is ordered, or `None` if it has never been queued.
     pub(crate) since: Option<QueueTime>,
     /// When `queue_timeout` ends. It starts once the request has workers to wait for.
     pub(crate) deadline: Option<Instant>,
 }
 
-impl Place {
+impl QueuePlace {
     /// Returns the place of a cross-check, which takes the next free slot.
     pub(crate) const fn of_cross_check(deadline: Instant) -> Self {
         Self {

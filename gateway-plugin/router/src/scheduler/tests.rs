@@ -85,7 +85,7 @@ impl Rig {
             context_tokens_min: 0,
             waited: Duration::ZERO,
             waited_for: None,
-            place: Place::default(),
+            place: QueuePlace::default(),
             worker_deadline: Instant::ZERO,
             span: tracing::Span::none(),
         };

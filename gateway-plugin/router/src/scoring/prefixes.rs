@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use covey_crdt::change::Touched;
+use covey_crdt::change::AppliedPlacement;
 use covey_crdt::hash::BlockHash;
 use covey_prompt::Request;
 
@@ -74,10 +74,10 @@ impl Prefixes {
     }
 
     /// Records where a placement branched from its worker's cache, and where it ends. Returns its history until now.
-    pub(crate) fn record(&self, touched: &Touched, now: Instant) -> History {
-        let held = touched.held_blocks.min(touched.prompt_blocks);
-        if let Some(branch) = touched.hash(held) {
-            let weight = if touched.blocks() > held {
+    pub(crate) fn record(&self, placement: &AppliedPlacement, now: Instant) -> History {
+        let held = placement.held_blocks.min(placement.prompt_blocks);
+        if let Some(branch) = placement.hash(held) {
+            let weight = if placement.blocks() > held {
                 REPEATS_PER_USE
             } else {
                 1
@@ -85,14 +85,14 @@ impl Prefixes {
             self.count_branch(branch, weight, now);
         }
 
-        let history = self.history(|depth| touched.hash(depth), touched.blocks(), held, now);
+        let history = self.history(|depth| placement.hash(depth), placement.blocks(), held, now);
         let end = End {
             shared_blocks: history.shared_blocks,
-            is_after_response: touched.prompt_blocks < touched.blocks(),
+            is_after_response: placement.prompt_blocks < placement.blocks(),
         };
-        for hash in grid(touched.blocks(), GRID_BITS)
+        for hash in grid(placement.blocks(), GRID_BITS)
             .take(ENDS_PER_CHAIN)
-            .filter_map(|depth| touched.hash(depth))
+            .filter_map(|depth| placement.hash(depth))
         {
             self.ends.set(hash, Entry::new(hash, now, end.pack()));
         }

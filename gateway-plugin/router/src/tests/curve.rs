@@ -167,7 +167,7 @@ fn only_the_first_placement_of_a_request_has_prompt_blocks() {
     rig.route(&key(&prompt(2))).finish(End::Completed);
     let mut counts = Vec::new();
     for local in rig.submitted.lock().expect("no test panicked").iter() {
-        if let Local::Place { prompt_blocks, .. } = local {
+        if let Local::Placement { prompt_blocks, .. } = local {
             counts.push(*prompt_blocks);
         }
     }

@@ -46,7 +46,7 @@ impl Rig {
     ) -> Self {
         let config = NodeConfig {
             block_bytes: 16,
-            placement_ttl_ms: 900_000,
+            placement_ttl: Duration::from_mins(15),
             ..NodeConfig::new(GatewayName::new("g").expect("a name"))
         };
         let now = MonoTime::default();
@@ -160,7 +160,7 @@ impl Rig {
     pub(super) fn placed_workers(&self) -> Vec<WorkerId> {
         let submitted = self.submitted.lock().expect("no test panicked");
         let places = submitted.iter().filter_map(|local| match local {
-            Local::Place { worker, .. } => Some(worker.clone()),
+            Local::Placement { worker, .. } => Some(worker.clone()),
             Local::Probed { .. }
             | Local::Listed { .. }
             | Local::Remote { .. }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
-use covey_mesh::feed::FeedReport;
+use covey_mesh::subscriber::FeedReport;
 use covey_mesh::summary::{GatewayReport, Reported, Summary, WorkerSummary};
 
 use super::*;

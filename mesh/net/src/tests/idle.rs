@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_mesh::limits::HEARTBEAT_MS;
+use covey_mesh::limits::HEARTBEAT_PERIOD;
 use covey_mesh::status::LAST_SEEN_MS_MAX;
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +22,7 @@ fn an_idle_link_carries_one_datagram_and_its_acknowledgement_for_each_heartbeat(
             world.simulation.network.counts().sent,
             world.process(0).mesh.clone(),
         );
-        let woken = timeout(Duration::from_millis(30 * HEARTBEAT_MS), mesh.active()).await;
+        let woken = timeout(30 * HEARTBEAT_PERIOD, mesh.active()).await;
         let sent = world.simulation.network.counts().sent - before;
         assert!(
             woken.is_err() && sent <= 31 * 2 * 4 * 3,

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use covey_crdt::id::ZoneName;
-use covey_mesh::limits::GONE_MS;
+use covey_mesh::limits::GONE_AFTER;
 use covey_mesh::node::NodeConfig;
 use covey_mesh::status::PeerStatus;
+use covey_mesh::time::millis;
 use tokio::time::sleep;
 
 use super::network::Paths;
@@ -117,7 +118,7 @@ fn the_only_seed_is_missed_if_it_returns_behind_a_firewall() {
             pass_without_overdue_seeds(&mut world, 55).await;
 
             // The report must outlast the memory of the gateway that left.
-            for wait_ms in [10_000, GONE_MS] {
+            for wait_ms in [10_000, millis(GONE_AFTER)] {
                 sleep(Duration::from_millis(wait_ms)).await;
                 let addresses = world.process(1).mesh.addresses();
                 assert_eq!(addresses.overdue_seeds, [address(0)]);
@@ -266,7 +267,7 @@ fn a_vanished_zone_is_missed_until_it_returns_although_dns_drops_it() {
         world.crash(2);
         world.crash(3);
         publish(&world, SEED, &[0, 1]);
-        for wait in [SOON, Duration::from_millis(GONE_MS)] {
+        for wait in [SOON, GONE_AFTER] {
             sleep(wait).await;
             world.pass(Duration::from_secs(1)).await;
             assert_eq!(missing(&world, 0), ["g2", "g3"]);
@@ -318,7 +319,7 @@ fn crashes_in_live_zones_and_the_orderly_shutdown_of_a_zone_leave_nobody_missing
         world.pass(SOON).await;
         assert_eq!(missing(&world, 0), [""; 0]);
 
-        sleep(Duration::from_millis(GONE_MS)).await;
+        sleep(GONE_AFTER).await;
         world.pass(Duration::from_secs(1)).await;
         assert_eq!(world.process(0).status().peers, []);
     });

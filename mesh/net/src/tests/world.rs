@@ -353,7 +353,7 @@ fn place(worker: WorkerId, first: u64, blocks: u64) -> Local {
     let keyspace =
         Keyspace::new(model, Unit::Bytes, 256, derive_hash_key(&SECRET).id()).expect("a keyspace");
     let chain: Vec<BlockHash> = (first..first + blocks).map(BlockHash).collect();
-    Local::Place {
+    Local::Placement {
         worker,
         keyspace: Arc::new(keyspace),
         incarnation: Incarnation::unknown().next(boot_id()),

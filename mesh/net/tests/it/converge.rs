@@ -46,7 +46,7 @@ fn place(gateway: &Gateway, first: u64, blocks: u64) {
     )
     .expect("a keyspace");
     let chain: Vec<BlockHash> = (first..first + blocks).map(BlockHash).collect();
-    let local = Local::Place {
+    let local = Local::Placement {
         worker: worker(),
         keyspace: Arc::new(keyspace),
         incarnation: Incarnation::unknown().next(boot_id()),

@@ -9,9 +9,10 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 
 use super::*;
 use crate::input::{Input, Local};
-use crate::limits::{JOIN_ALONE_AFTER_MS, Sizes};
+use crate::limits::{JOIN_ALONE_AFTER, Sizes};
 use crate::node::NodeConfig;
 use crate::phase::Phase;
+use crate::time::millis;
 
 const WALL_MS: u64 = 1_800_000_000_000;
 
@@ -54,7 +55,7 @@ fn probed(name: &str, boot_id: &str) -> Input {
 
 fn placed(name: &str, chain: &[u64]) -> Input {
     let model = ModelName::new("m").expect("a name");
-    Input::Local(Local::Place {
+    Input::Local(Local::Placement {
         worker: worker(name),
         keyspace: Arc::new(Keyspace::new(model, Unit::Tokens, 16, HashKeyId(0)).expect("a size")),
         incarnation: Incarnation::unknown().next(BootId::new("first").expect("a boot ID")),
@@ -168,12 +169,16 @@ fn a_long_merge_does_not_use_up_the_time_for_finding_peers() {
     assert_eq!(
         restore(
             &mut restored,
-            2 * JOIN_ALONE_AFTER_MS,
+            2 * millis(JOIN_ALONE_AFTER),
             &sections(&saved_node())
         ),
         Ok(())
     );
-    handle(&mut restored, 2 * JOIN_ALONE_AFTER_MS + 200, Input::Elapsed);
+    handle(
+        &mut restored,
+        2 * millis(JOIN_ALONE_AFTER) + 200,
+        Input::Elapsed,
+    );
     assert_eq!(restored.phase(), Phase::Joining);
     assert!(restored.start_save().is_none());
 }

@@ -2,8 +2,8 @@
 
 use super::content::hashes_sent_to;
 use super::*;
-use crate::limits::{BULK_FRAME_MS_MAX, REPAIR_TIMEOUT_MS};
-use crate::observe::mesh_event::RepairReason;
+use crate::limits::{BULK_FRAME_TIME_MAX, REPAIR_TIMEOUT};
+use crate::mesh_event::RepairReason;
 
 fn count_sent(net: &Net, from: usize, is_counted: impl Fn(&Message) -> bool) -> usize {
     let sent = net.sent.iter().filter(|(sender, ..)| *sender == from);
@@ -136,7 +136,7 @@ fn with_slow_join(bulk_ms: [u64; 2]) -> Net {
 
 #[test]
 fn a_repair_that_makes_progress_on_a_slow_link_finishes() {
-    let mut net = with_slow_join([3 * REPAIR_TIMEOUT_MS; 2]);
+    let mut net = with_slow_join([3 * millis(REPAIR_TIMEOUT); 2]);
 
     net.run_until(60_000, |net| net.is_equal(0, 2));
 
@@ -147,7 +147,9 @@ fn a_repair_that_makes_progress_on_a_slow_link_finishes() {
 fn a_donor_whose_link_carries_no_bulk_data_at_all_is_replaced() {
     let mut net = with_slow_join([1_000_000, 0]);
 
-    net.run_until(BULK_FRAME_MS_MAX + 5_000, |net| net.is_equal(1, 2));
+    net.run_until(millis(BULK_FRAME_TIME_MAX) + 5_000, |net| {
+        net.is_equal(1, 2)
+    });
 }
 
 /// Hazard: a session only has to adopt the donor's version vector, but compares every worker first.

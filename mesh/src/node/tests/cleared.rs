@@ -4,7 +4,7 @@ use covey_crdt::keyspace::RESPONSES_MODEL;
 
 use super::feed_fixtures::{ingest, mesh, op, read, removal, report, with};
 use super::*;
-use crate::events::feed::{FeedHealth, Role};
+use crate::subscriber::{FeedHealth, Role};
 
 /// A mesh whose worker has reported two blocks.
 fn with_two_blocks(names: &[&str]) -> Net {
@@ -30,7 +30,7 @@ fn place_in(net: &mut Net, model: &str) {
         model: ModelName::new(model).expect("a name"),
         ..Keyspace::clone(&keyspace())
     });
-    let place = Local::Place {
+    let place = Local::Placement {
         worker: worker(),
         keyspace,
         incarnation: net.incarnation(0),

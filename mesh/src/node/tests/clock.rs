@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use covey_crdt::hash::BlockHash;
 
 use super::*;
+use crate::mesh_event::AbortReason;
 use crate::node::Restore;
-use crate::observe::mesh_event::AbortReason;
 
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 
@@ -55,7 +55,8 @@ fn save(net: &Net, nth: usize) -> Vec<u8> {
 }
 
 fn restore(net: &mut Net, nth: usize, section: &[u8]) {
-    let (now, wall) = (net.now(), net.wall(nth));
+    let now = net.now();
+    let wall = net.wall(nth);
     let restored = net.nodes[nth].restore_section(now, wall, &mut Restore::default(), section);
     assert_eq!(restored, Ok(()));
 }
@@ -317,7 +318,7 @@ fn indexed(net: &Net, nth: usize) -> (usize, usize, usize) {
             Change::WorkerFreed { worker } => assert!(workers.remove(worker)),
             Change::CoveredPrefix { .. }
             | Change::Ages { .. }
-            | Change::Touched(_)
+            | Change::Placement(_)
             | Change::Expired { .. }
             | Change::Span { .. }
             | Change::Layout { .. }
@@ -384,7 +385,7 @@ fn state_from_the_future_is_not_merged_p18() {
 
     let donor = net.replica_id(3);
     let node = &mut net.nodes[0];
-    let reason = crate::observe::mesh_event::RepairReason::Periodic;
+    let reason = crate::mesh_event::RepairReason::Periodic;
     node.repair.start(&mut node.ctx, &node.logs, donor, reason);
     net.input(0, Input::Elapsed);
     net.run(100);

@@ -3,8 +3,8 @@
 use covey_crdt::codec::decode_chunks;
 
 use super::*;
-use crate::limits::BULK_FRAME_MS_MAX;
-use crate::observe::mesh_event::RepairReason;
+use crate::limits::BULK_FRAME_TIME_MAX;
+use crate::mesh_event::RepairReason;
 use crate::wire::Ops;
 
 /// Returns how many block hashes were sent to a node.
@@ -258,7 +258,7 @@ fn the_chunks_of_a_long_chain_are_freed_with_it() {
     assert_eq!((net.blocks(1), requests(&net)), (10_000, 0));
 
     net.input(0, Input::Local(Local::Reset { worker: worker() }));
-    net.run(BULK_FRAME_MS_MAX + 1_000);
+    net.run(millis(BULK_FRAME_TIME_MAX) + 1_000);
     assert_eq!(net.nodes[1].replica().chains().blocks(), 0);
 }
 

@@ -6,8 +6,8 @@ use covey_crdt::id::ZoneName;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use super::*;
-use crate::limits::{BUCKETS_MAX, PERMIT_IDLE_MS, PERMIT_RETRY_MS, PERMITS_MAX};
-use crate::observe::mesh_event::RepairCost;
+use crate::limits::{BUCKETS_MAX, PERMIT_IDLE_TIMEOUT, PERMIT_RETRY_DELAY, PERMITS_MAX};
+use crate::mesh_event::RepairCost;
 
 const CHAINS: u64 = 12;
 
@@ -131,7 +131,7 @@ fn a_deferred_receiver_waits_as_long_as_the_donor_requests() {
             if let Message::RepairDeferred(deferred) = message
                 && *to == c
             {
-                assert_eq!(deferred.retry_after_ms, PERMIT_RETRY_MS);
+                assert_eq!(deferred.retry_after_ms, millis(PERMIT_RETRY_DELAY));
                 deferred_at.push(ms);
             }
             if matches!(message, Message::RepairRequest(_)) && *from == c {
@@ -143,7 +143,7 @@ fn a_deferred_receiver_waits_as_long_as_the_donor_requests() {
     let is_early = |request: &u64| {
         deferred_at
             .iter()
-            .any(|at| at < request && request - at < PERMIT_RETRY_MS)
+            .any(|at| at < request && request - at < millis(PERMIT_RETRY_DELAY))
     };
     assert!(
         !requested_at.iter().any(is_early),
@@ -163,7 +163,7 @@ fn the_permit_of_a_receiver_that_vanished_is_given_to_another() {
     net.freeze(b);
     let c = net.join("c");
     net.link(0, c);
-    net.run(PERMIT_IDLE_MS + 1_500);
+    net.run(millis(PERMIT_IDLE_TIMEOUT) + 1_500);
     assert!(deferrals(&net, c) > 0);
     assert!(
         net.is_equal(0, c),

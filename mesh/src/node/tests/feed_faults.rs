@@ -10,8 +10,8 @@ use super::feed_fixtures::{
     begun, ingest, mesh, op, position, prompt, read, removal, restarts, with,
 };
 use super::*;
-use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::limits::{HELD_AGE_MS, SEQ_MAX, SETTLE_MS};
+use crate::limits::{HELD_AGE_MAX, SEQ_MAX, SETTLE_TIME};
+use crate::subscriber::{FeedHealth, FeedReport, Role};
 use crate::wire::Ops;
 
 pub(super) fn named(nth: usize) -> WorkerId {
@@ -63,7 +63,7 @@ fn feed_ops_that_never_fit_are_held_within_limits_and_valid_ones_still_arrive_i9
     (1..3).for_each(|position| read(&mut net, position));
     net.run(1_000);
     assert_eq!(position(&net, other), Some(2));
-    net.run(HELD_AGE_MS + 200);
+    net.run(millis(HELD_AGE_MAX) + 200);
     assert_eq!(
         (net.nodes[other].held_bytes(), malformed(&net, other)),
         (0, 0)
@@ -87,7 +87,7 @@ fn feeds_that_only_a_peer_names_are_forgotten_with_it_i9() {
     };
     assert_eq!(named_by(&net), 500);
     net.cut(0, 1);
-    net.run(HELD_AGE_MS + 300);
+    net.run(millis(HELD_AGE_MAX) + 300);
     assert_eq!((named_by(&net), net.nodes[0].held_ops()), (0, 0));
 }
 
@@ -277,7 +277,7 @@ fn generations_that_both_sides_of_a_partition_opened_converge() {
     net.run(100);
     let across = [(0, 2), (0, 3), (1, 2), (1, 3)];
     across.iter().for_each(|(one, other)| net.cut(*one, *other));
-    net.run(SETTLE_MS + 500);
+    net.run(millis(SETTLE_TIME) + 500);
     for (side, blocks) in [([0, 1], 10..14), ([2, 3], 20..23)] {
         let publisher = side
             .into_iter()
@@ -324,7 +324,7 @@ fn clocks_that_stand_still_or_jump_lose_no_ops_and_cause_no_conflict() {
     }
     // All clocks jump by a month.
     net.now_ms += 30 * 86_400_000;
-    net.run(SETTLE_MS + 2_000);
+    net.run(millis(SETTLE_TIME) + 2_000);
     assert!((0..3).all(|nth| position(&net, nth) == Some(39) && net.is_equal(0, nth)));
     assert_eq!(
         net.count(publisher, |event| matches!(

@@ -4,8 +4,8 @@ use covey_crdt::lane::LaneId;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 
 use super::*;
-use crate::events::feed::{FeedHealth, FeedReport, Role};
-use crate::limits::SETTLE_MS;
+use crate::limits::SETTLE_TIME;
+use crate::subscriber::{FeedHealth, FeedReport, Role};
 
 /// Returns the additions that store a prompt with the given block hashes.
 pub(super) fn prompt(blocks: impl IntoIterator<Item = u64>) -> Vec<Added> {
@@ -99,7 +99,7 @@ fn read_events(net: &mut Net, nodes: &[usize]) {
     for nth in nodes {
         net.list_with_events(*nth, worker(), true);
     }
-    net.run(SETTLE_MS + 1_000);
+    net.run(millis(SETTLE_TIME) + 1_000);
 }
 
 /// Returns the indices of the nodes that have `role` for the worker's feed.

@@ -6,9 +6,9 @@ use covey_crdt::stored::Generation;
 use super::feed_faults::{named, ops};
 use super::feed_fixtures::begun;
 use super::*;
-use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::SUMMARY_FEEDS;
-use crate::observe::summary::{GatewayReport, MeshView};
+use crate::reports::summary::{GatewayReport, MeshView};
+use crate::subscriber::{FeedHealth, FeedReport, Role};
 
 /// Two gateways with the state of many feeds.
 fn wide(feeds: usize) -> Net {

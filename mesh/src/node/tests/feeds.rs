@@ -8,8 +8,8 @@ use super::feed_fixtures::{
     begun, ingest, mesh, op, position, prompt, read, report, restarts, with,
 };
 use super::*;
-use crate::events::feed::{FeedHealth, Role};
-use crate::limits::{FEED_REPORT_TTL_MS, LINGER_MS, SETTLE_MS};
+use crate::limits::{FEED_REPORT_TTL, LINGER_TIME, SETTLE_TIME};
+use crate::subscriber::{FeedHealth, Role};
 
 #[test]
 fn two_gateways_read_the_events_of_a_worker_and_each_op_is_applied_once() {
@@ -233,7 +233,7 @@ fn a_higher_generation_of_the_publisher_replaces_that_of_an_isolated_gateway_p15
     (0..3)
         .filter(|nth| *nth != isolated)
         .for_each(|nth| net.cut(isolated, nth));
-    net.run(SETTLE_MS + 1_000);
+    net.run(millis(SETTLE_TIME) + 1_000);
     assert_eq!(
         net.nodes[isolated].feed_role(&worker()),
         Role::Publisher,
@@ -287,7 +287,7 @@ fn a_gateway_that_loses_a_feed_continues_for_a_while_and_a_new_one_waits() {
     let joined = net.join("c");
     (0..2).for_each(|nth| net.link(joined, nth));
     net.list_with_events(joined, worker(), true);
-    net.run(SETTLE_MS - 500);
+    net.run(millis(SETTLE_TIME) - 500);
     assert_eq!(
         net.nodes[joined].feed_role(&worker()),
         Role::Off,
@@ -307,7 +307,7 @@ fn a_gateway_that_loses_a_feed_continues_for_a_while_and_a_new_one_waits() {
         2,
         "{roles:?}"
     );
-    net.run(LINGER_MS);
+    net.run(millis(LINGER_TIME));
     assert!(with(&net, Role::Leaving).is_empty());
 }
 
@@ -322,6 +322,6 @@ fn a_subscriber_without_reports_is_stale_i12() {
             .health
     };
     assert_eq!(health(&net), FeedHealth::Exact);
-    net.run(FEED_REPORT_TTL_MS + 200);
+    net.run(millis(FEED_REPORT_TTL) + 200);
     assert_eq!(health(&net), FeedHealth::Stale);
 }

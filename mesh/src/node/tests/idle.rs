@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::input::{Register, RoutingStats};
-use crate::limits::{EXCHANGE_MS, HEARTBEAT_MS, MAINTENANCE_MS, PUSH_DELAY_MS};
+use crate::limits::{EXCHANGE_PERIOD, HEARTBEAT_PERIOD, MAINTENANCE_PERIOD, PUSH_DELAY};
 
 fn idle_mesh() -> Net {
     let mut net = Net::mesh(&["a", "b", "c", "d"]);
@@ -22,7 +22,7 @@ fn an_idle_gateway_sends_only_heartbeats_although_its_registers_change() {
             value: [round].into(),
         };
         net.input(0, Input::Local(Local::Register(register)));
-        net.run(HEARTBEAT_MS);
+        net.run(millis(HEARTBEAT_PERIOD));
         assert!(net.nodes.iter().all(Node::is_idle));
     }
     let frames = net
@@ -46,18 +46,21 @@ fn an_idle_gateway_sends_only_heartbeats_although_its_registers_change() {
         }
         let report = net.nodes[viewer].view(net.now()).gateways.remove(1);
         assert_eq!(report.summary.routing, Some(RoutingStats::default()));
-        assert!(report.workers.get(&worker()).expect("a row").age_ms <= HEARTBEAT_MS);
+        assert!(report.workers.get(&worker()).expect("a row").age_ms <= millis(HEARTBEAT_PERIOD));
     }
 }
 
 #[test]
 fn the_first_op_after_a_pause_does_not_wait_for_a_heartbeat() {
-    for offset_ms in (0..HEARTBEAT_MS).step_by(150) {
+    for offset_ms in (0..millis(HEARTBEAT_PERIOD)).step_by(150) {
         let mut net = idle_mesh();
         net.cut(0, 3);
         net.run(10_000 + offset_ms);
         net.place(0, [1, 2]);
-        net.run_until(PUSH_DELAY_MS + 1, |net| net.blocks(1) == 2);
-        net.run_until(EXCHANGE_MS + 2 * MAINTENANCE_MS, |net| net.blocks(3) == 2);
+        net.run_until(millis(PUSH_DELAY) + 1, |net| net.blocks(1) == 2);
+        net.run_until(
+            millis(EXCHANGE_PERIOD) + 2 * millis(MAINTENANCE_PERIOD),
+            |net| net.blocks(3) == 2,
+        );
     }
 }

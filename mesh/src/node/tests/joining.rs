@@ -5,7 +5,7 @@ use covey_crdt::repair::DiffRequest;
 use serde_bytes::ByteBuf;
 
 use super::*;
-use crate::limits::JOIN_ALONE_AFTER_MS;
+use crate::limits::JOIN_ALONE_AFTER;
 use crate::wire::RepairRequest;
 
 #[test]
@@ -16,7 +16,7 @@ fn a_gateway_issues_no_timestamp_before_it_has_joined_rule_e() {
     net.place(0, [1]);
     net.run(1_000);
     assert_eq!((net.seq(0, 0), net.nodes[0].phase()), (0, Phase::Joining));
-    net.run(JOIN_ALONE_AFTER_MS);
+    net.run(millis(JOIN_ALONE_AFTER));
     assert_eq!(net.nodes[0].phase(), Phase::Clean);
     assert_eq!(
         net.seq(0, 0),

@@ -1,7 +1,7 @@
 //! Hazards of names and settings: two gateways with one name, restarts, other clusters, other block sizes.
 
 use super::*;
-use crate::events::feed::Role;
+use crate::subscriber::Role;
 
 /// Hazard R9: a gateway that a second one with the same name replaced stops working, or the other never starts.
 #[test]

@@ -6,7 +6,7 @@ use super::feed_faults::named;
 use super::*;
 use crate::input::{Load, Member, Register};
 use crate::limits::{
-    PENDING_BYTES_PER_FRAME, PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX, PUSH_DELAY_MS,
+    PENDING_BYTES_PER_FRAME, PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX, PUSH_DELAY,
 };
 use crate::wire::{Ops, PendingRow};
 
@@ -18,7 +18,7 @@ fn announce(net: &mut Net, values: impl IntoIterator<Item = u64>) {
     let sets = vec![(worker(), hashes(values))];
     net.input(0, Input::Local(Local::Pending(sets)));
     // A frame takes a millisecond.
-    net.run(PUSH_DELAY_MS + 2);
+    net.run(millis(PUSH_DELAY) + 2);
 }
 
 /// Returns the set of the first gateway, as the host of the second one has it.
@@ -76,7 +76,7 @@ fn named_registers_count_only_while_their_writer_is_live_and_linked() {
                 value: [value].into(),
             })),
         );
-        net.run(PUSH_DELAY_MS + 2);
+        net.run(millis(PUSH_DELAY) + 2);
     };
     write(&mut net, 1);
     net.input(1, Input::Member(Member::Down(net.replica_id(0))));

@@ -3,7 +3,7 @@
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use super::*;
-use crate::observe::mesh_event::RepairReason;
+use crate::mesh_event::RepairReason;
 use crate::version_vector::decode_positions;
 
 const SMALL_REPLIES: usize = 1;
@@ -324,6 +324,6 @@ fn a_gateway_with_a_partial_copy_serves_but_is_not_in_sync_until_it_has_the_rest
 #[test]
 fn a_partial_copy_counts_as_complete_once_its_donors_are_forgotten() {
     let mut net = interrupted_bootstrap();
-    net.run(crate::limits::GONE_MS);
+    net.run(millis(crate::limits::GONE_AFTER));
     assert_eq!(net.nodes[1].phase(), Phase::Clean);
 }

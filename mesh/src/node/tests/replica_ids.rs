@@ -115,7 +115,7 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
         queued_tokens: 0,
         ..Load::default()
     };
-    let place = Local::Place {
+    let place = Local::Placement {
         worker: worker(),
         keyspace: keyspace(),
         incarnation,
@@ -174,7 +174,7 @@ fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_
     net.nodes[0].set_sizes(sizes);
     for block in 1..=5 {
         let chain = [BlockHash(block)].into();
-        let place = Local::Place {
+        let place = Local::Placement {
             worker: worker(),
             keyspace: keyspace(),
             incarnation: incarnation.clone(),

@@ -4,8 +4,8 @@
 use super::feed_faults::named;
 use super::feed_fixtures::with;
 use super::*;
-use crate::events::feed::Role;
-use crate::limits::{LINGER_MS, SETTLE_MS};
+use crate::limits::{LINGER_TIME, SETTLE_TIME};
+use crate::subscriber::Role;
 
 /// Time within which roles follow a change of the lists, in milliseconds.
 const FOLLOW_MS: u64 = 1_200;
@@ -14,7 +14,7 @@ const FOLLOW_MS: u64 = 1_200;
 fn mesh() -> Net {
     let mut net = Net::mesh(&["a", "b", "c", "d"]);
     (0..4).for_each(|nth| net.list_with_events(nth, named(nth), true));
-    net.run(SETTLE_MS + 1_000);
+    net.run(millis(SETTLE_TIME) + 1_000);
     net
 }
 
@@ -69,7 +69,7 @@ fn roles_follow_gateways_that_stop_and_start_listing_a_worker() {
 
     list(&mut net, true);
     assert_eq!(owners(&net), first);
-    net.run(LINGER_MS + FOLLOW_MS);
+    net.run(millis(LINGER_TIME) + FOLLOW_MS);
     assert_eq!(with(&net, Role::Off).len(), 2);
 }
 

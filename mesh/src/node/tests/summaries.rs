@@ -3,7 +3,7 @@
 use super::*;
 use crate::input::{Batch, RoutingStats};
 use crate::limits::SUMMARY_WORKERS;
-use crate::observe::summary::{
+use crate::reports::summary::{
     Counters, GatewayReport, MeshView, PeerSummary, Summary, WorkerSummary,
 };
 

@@ -6,9 +6,9 @@ use serde_bytes::ByteBuf;
 
 use super::feed_fixtures::{begun, ingest, mesh, op, position, prompt, read, with};
 use super::*;
-use crate::events::feed::{FeedHealth, FeedReport, Role};
 use crate::limits::TRANSFER_CHUNK_BYTES;
-use crate::observe::inspection::{PAGE_STORED, Page, Query};
+use crate::reports::inspection::{PAGE_STORED, Page, Query};
+use crate::subscriber::{FeedHealth, FeedReport, Role};
 use crate::wire::{FeedRow, PullEnd, TransferChunk, TransferRequest};
 
 /// Two gateways and a feed with a large state that no log leads to.

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::input::{Member, UNTRACKED};
-use crate::limits::{EXPIRY_PERIOD_MS, UNLISTED_MS, WORKERS_KEPT};
+use crate::limits::{EXPIRY_PERIOD, UNLISTED_GRACE, WORKERS_KEPT};
 
 /// Long enough for any removal that is due.
-const REMOVAL_MS: u64 = UNLISTED_MS + 2 * EXPIRY_PERIOD_MS;
+const REMOVAL_MS: u64 = millis(UNLISTED_GRACE) + 2 * millis(EXPIRY_PERIOD);
 
 fn list(net: &mut Net, nth: usize, is_listed: bool) {
     let worker = worker();
@@ -57,9 +57,9 @@ fn coverage_stays_until_no_gateway_has_listed_the_worker_for_a_minute() {
     }
 
     list(&mut net, 0, false);
-    net.run(UNLISTED_MS - 1_000);
+    net.run(millis(UNLISTED_GRACE) - 1_000);
     assert_eq!(state(&net, 0), UNTOUCHED);
-    net.run(2 * EXPIRY_PERIOD_MS);
+    net.run(2 * millis(EXPIRY_PERIOD));
     assert!((0..2).all(|nth| net.incarnation(nth).is_removed()));
 }
 
@@ -125,7 +125,7 @@ fn the_drain_of_an_engine_without_a_start_time_ends_as_soon_as_it_departs() {
 fn the_feed_of_an_unlisted_worker_expires() {
     let mut net = feed_fixtures::mesh(&["a"]);
     let config = NodeConfig {
-        placement_ttl_ms: 2 * REMOVAL_MS,
+        placement_ttl: Duration::from_millis(2 * REMOVAL_MS),
         ..config("b")
     };
     let bystander = net.add(config, Sizes::default());
@@ -149,7 +149,7 @@ fn a_feed_that_keeps_moving_does_not_expire() {
     let relay = net.join("relay");
     net.link(0, relay);
     let config = NodeConfig {
-        placement_ttl_ms: 2 * REMOVAL_MS,
+        placement_ttl: Duration::from_millis(2 * REMOVAL_MS),
         ..config("b")
     };
     let bystander = net.add(config, Sizes::default());

@@ -3,8 +3,8 @@
 use covey_crdt::op::Op;
 
 use super::*;
-use crate::limits::EXPIRY_PERIOD_MS;
-use crate::observe::mesh_event::DropReason;
+use crate::limits::EXPIRY_PERIOD;
+use crate::mesh_event::DropReason;
 
 #[test]
 fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
@@ -169,7 +169,7 @@ fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     for name in ["a", "b", "c"] {
         net.add(
             NodeConfig {
-                placement_ttl_ms: 2_000,
+                placement_ttl: Duration::from_secs(2),
                 ..config(name)
             },
             Sizes::default(),
@@ -184,7 +184,7 @@ fn an_idle_placement_is_expired_once_by_the_owner_of_its_worker() {
     net.place(1, [1, 2]);
     net.run(1_500);
     assert!((0..3).all(|nth| net.blocks(nth) == 2), "not idle yet");
-    net.run(EXPIRY_PERIOD_MS + 2_000);
+    net.run(millis(EXPIRY_PERIOD) + 2_000);
     assert!((0..3).all(|nth| net.blocks(nth) == 0));
     let watermarks = |nth: usize| {
         net.nodes[nth]

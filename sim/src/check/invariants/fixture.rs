@@ -128,7 +128,7 @@ impl Fixture {
         let incarnation = self.incarnation(&worker);
         self.oracle.accept(&worker, &incarnation, &chain);
 
-        let place = Local::Place {
+        let place = Local::Placement {
             worker,
             keyspace: keyspace(),
             incarnation,

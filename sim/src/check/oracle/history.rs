@@ -1,7 +1,7 @@
 //! Every op ever written about one worker, indexed so that its state can be recomputed for any version vector.
 //!
 //! Ops are grouped by *incarnation* (one lifetime of the worker's cache) and then by *holder* (the cache for one
-//! keyspace). A *touch* marks all blocks of a prompt as used, from the first to the *tip*. A block's timestamp and
+//! keyspace). A *placement* marks all blocks of a prompt as used, from the first to the *tip*. A block's timestamp and
 //! depth give its *rank* in the eviction order, and a *watermark* evicts every block at or below a rank. The blocks
 //! that remain are the holder's *coverage*.
 
@@ -51,15 +51,15 @@ pub(super) struct IncarnationHistory {
 #[derive(Clone, Debug, Default)]
 pub(super) struct HolderHistory {
     watermarks: Vec<(LruRank, OpId)>,
-    /// The tip of every touch, by timestamp.
-    touches: BTreeMap<Timestamp, Vec<(PathNumber, OpId)>>,
+    /// The tip of every placement, by timestamp.
+    placements: BTreeMap<Timestamp, Vec<(PathNumber, OpId)>>,
 }
 
 impl History {
     /// Records an op under the incarnation that it refers to.
     pub(super) fn add(&mut self, paths: &Paths, op_id: OpId, op: &Op) {
         let incarnation = match op {
-            Op::Touch(touch) => &touch.incarnation,
+            Op::Placement(placement) => &placement.incarnation,
             Op::Watermark(raise) => &raise.incarnation,
             Op::Worker(update) => &update.incarnation,
         };
@@ -95,20 +95,23 @@ impl History {
 }
 
 impl IncarnationHistory {
-    /// Records a touch or watermark under its holder, and a capacity for the whole incarnation.
+    /// Records a placement or watermark under its holder, and a capacity for the whole incarnation.
     fn add(&mut self, paths: &Paths, op_id: OpId, op: &Op) {
         let (replica_id, seq) = op_id;
         self.first_seqs.entry(replica_id).or_insert(seq);
 
         match op {
-            Op::Touch(touch) => {
+            Op::Placement(placement) => {
                 // Ignore prompts that no worker accepted. The checker for I6 (no phantom blocks) reports them.
-                let Some(tip) = paths.number(touch.tip.path) else {
+                let Some(tip) = paths.number(placement.tip.path) else {
                     return;
                 };
-                let holder = self.holders.entry(Arc::clone(&touch.keyspace)).or_default();
-                let touches = holder.touches.entry(touch.timestamp).or_default();
-                touches.push((tip, op_id));
+                let holder = self
+                    .holders
+                    .entry(Arc::clone(&placement.keyspace))
+                    .or_default();
+                let placements = holder.placements.entry(placement.timestamp).or_default();
+                placements.push((tip, op_id));
             }
             Op::Watermark(raise) => {
                 let holder = self.holders.entry(Arc::clone(&raise.keyspace)).or_default();
@@ -163,7 +166,7 @@ impl IncarnationHistory {
 impl HolderHistory {
     /// Computes the content of an LRU cache after the ops that `vector` counts.
     ///
-    /// Visits the touches from newest to oldest, each from its first block to its tip, until the cache is full or the
+    /// Visits the placements from newest to oldest, each from its first block to its tip, until the cache is full or the
     /// watermark is reached.
     fn coverage(&self, vector: &VersionVector, paths: &Paths, capacity_blocks: usize) -> Coverage {
         let watermark = counted_values(&self.watermarks, vector)
@@ -172,9 +175,9 @@ impl HolderHistory {
 
         let mut visited = BTreeSet::new();
         let mut blocks = Coverage::new();
-        for (&timestamp, touches) in self.touches.iter().rev() {
-            for tip in counted_values(touches, vector) {
-                // Walk towards the root. If a newer touch visited a block, it also visited the prefix before it.
+        for (&timestamp, placements) in self.placements.iter().rev() {
+            for tip in counted_values(placements, vector) {
+                // Walk towards the root. If a newer placement visited a block, it also visited the prefix before it.
                 let mut new_blocks = Vec::new();
                 let mut current = tip;
                 while current != ROOT && visited.insert(current) {
@@ -198,37 +201,37 @@ impl HolderHistory {
         blocks
     }
 
-    /// Describes the first of `blocks` that was never touched at the timestamp recorded for it.
+    /// Describes the first of `blocks` that was never placed at the timestamp recorded for it.
     pub(super) fn find_phantom(&self, paths: &Paths, blocks: &Coverage) -> Option<String> {
-        // Many blocks have the same timestamp, so memoize the touched blocks.
-        let mut touched_by_timestamp = BTreeMap::new();
+        // Many blocks have the same timestamp, so memoize the placed blocks.
+        let mut placed_by_timestamp = BTreeMap::new();
 
         for (path, (timestamp, depth)) in blocks {
-            let touched = touched_by_timestamp
+            let placed = placed_by_timestamp
                 .entry(*timestamp)
-                .or_insert_with(|| self.touched_at(paths, *timestamp));
-            let was_touched = paths
+                .or_insert_with(|| self.placed_at(paths, *timestamp));
+            let was_placed = paths
                 .number(*path)
-                .is_some_and(|number| touched.contains(&number));
-            if !was_touched {
+                .is_some_and(|number| placed.contains(&number));
+            if !was_placed {
                 return Some(format!(
-                    "{path:?} at depth {depth} with {timestamp:?}, but no such touch was written"
+                    "{path:?} at depth {depth} with {timestamp:?}, but no such placement was written"
                 ));
             }
         }
         None
     }
 
-    /// Returns all blocks that were touched at `timestamp`.
-    fn touched_at(&self, paths: &Paths, timestamp: Timestamp) -> BTreeSet<PathNumber> {
-        let touches = self.touches.get(&timestamp).into_iter().flatten();
-        touches
+    /// Returns all blocks that were placed at `timestamp`.
+    fn placed_at(&self, paths: &Paths, timestamp: Timestamp) -> BTreeSet<PathNumber> {
+        let placements = self.placements.get(&timestamp).into_iter().flatten();
+        placements
             .flat_map(|(tip, _)| paths.ancestors(*tip))
             .map(|(number, _)| number)
             .collect()
     }
 
-    /// Describes a block that `blocks` lacks, or has with too old a timestamp, although `vector` counts a touch that
+    /// Describes a block that `blocks` lacks, or has with too old a timestamp, although `vector` counts a placement that
     /// ranks the block above `watermark`.
     pub(super) fn find_missing(
         &self,
@@ -237,8 +240,8 @@ impl HolderHistory {
         watermark: Watermark,
         blocks: &Coverage,
     ) -> Option<String> {
-        for (&timestamp, touches) in self.touches.range(watermark.timestamp..).rev() {
-            for &(tip, op_id) in touches {
+        for (&timestamp, placements) in self.placements.range(watermark.timestamp..).rev() {
+            for &(tip, op_id) in placements {
                 if !is_counted(vector, op_id) {
                     continue;
                 }

@@ -7,7 +7,7 @@ use covey_crdt::chain::Tip;
 use covey_crdt::id::{BootId, ModelName};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::op::{Touch, WatermarkRaise, WorkerUpdate};
+use covey_crdt::op::{Placement, WatermarkRaise, WorkerUpdate};
 use covey_crdt::timestamp::{Hlc, LruRank};
 
 use super::*;
@@ -97,7 +97,7 @@ fn generate(seed: u64) -> Generated {
                     ..Tip::from_chain(&chain)
                 };
                 made.chains.insert(path, ids);
-                Op::Touch(Touch {
+                Op::Placement(Placement {
                     worker: worker(),
                     keyspace: keyspace(),
                     incarnation,
@@ -130,7 +130,7 @@ fn recompute(
         .filter(|(replica_id, seq, _)| vector.get(replica_id).is_some_and(|most| most >= seq));
     let ops: Vec<&Op> = counted.map(|(_, _, op)| op).collect();
     let of = |op: &Op| match op {
-        Op::Touch(touch) => touch.incarnation.clone(),
+        Op::Placement(placement) => placement.incarnation.clone(),
         Op::Watermark(raise) => raise.incarnation.clone(),
         Op::Worker(update) => update.incarnation.clone(),
     };
@@ -138,10 +138,10 @@ fn recompute(
     let (mut blocks, mut watermark, mut capacity) = (Coverage::new(), LruRank::LOWEST, None::<u64>);
     for op in ops.into_iter().filter(|op| Some(of(op)) == newest) {
         match op {
-            Op::Touch(touch) => {
-                for (depth, path) in (1..).zip(&made.chains[&touch.tip.path]) {
-                    let known = blocks.entry(*path).or_insert((touch.timestamp, depth));
-                    known.0 = known.0.max(touch.timestamp);
+            Op::Placement(placement) => {
+                for (depth, path) in (1..).zip(&made.chains[&placement.tip.path]) {
+                    let known = blocks.entry(*path).or_insert((placement.timestamp, depth));
+                    known.0 = known.0.max(placement.timestamp);
                 }
             }
             Op::Watermark(raise) => watermark = watermark.max(raise.watermark),
@@ -225,7 +225,7 @@ fn bounds_accept_uncounted_ops_and_find_missing_and_invented_blocks() {
         incarnation,
         "the seed is chosen for this"
     );
-    let holder = ops.holder(&keyspace()).expect("touches");
+    let holder = ops.holder(&keyspace()).expect("placements");
     let (_, mut coverage) = made.oracle.expected_state(&more, &BTreeMap::new());
     let blocks = coverage.pop_first().expect("a holder").1;
     let lowest = blocks

@@ -10,9 +10,9 @@ use covey_crdt::change::{Change, FeedView};
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_events::subscriber::{Input as SubscriberInput, Subscriber, SubscriberConfig};
-use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local};
 use covey_mesh::output::FeedCommand;
+use covey_mesh::subscriber::Role;
 
 use super::super::World;
 use super::{Signal, SimSubscriber, Task};

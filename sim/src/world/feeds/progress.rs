@@ -4,8 +4,8 @@
 //! applied. A *subscriber* is the part of a gateway that receives those events. A *lane* is one attention group in one
 //! memory tier.
 
-use covey_mesh::feed::FeedHealth;
-use covey_mesh::feed::Role;
+use covey_mesh::subscriber::FeedHealth;
+use covey_mesh::subscriber::Role;
 
 use super::super::World;
 use super::super::checks::INCARNATIONS_MAX;

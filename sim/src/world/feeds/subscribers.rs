@@ -4,8 +4,8 @@
 //! by the gateway's index (`node`) and the worker's index. A [`Signal`] is a scheduled input for it.
 
 use covey_events::subscriber::{Input as SubscriberInput, Output as SubscriberOutput};
-use covey_mesh::feed::FeedReport;
 use covey_mesh::input::{Input, Local};
+use covey_mesh::subscriber::FeedReport;
 
 use super::super::World;
 use super::super::event::Event;

@@ -1,6 +1,6 @@
 //! Collects the ground truth for the zone invariant (I21), and passes it to [`crate::check::invariants::i21_zones`].
 
-use covey_mesh::feed::Role;
+use covey_mesh::subscriber::Role;
 
 use super::super::World;
 use super::requests::Stage;

@@ -134,7 +134,7 @@ impl Two {
         let incarnation = self.incarnation(0);
         self.feed(
             0,
-            Input::Local(Local::Place {
+            Input::Local(Local::Placement {
                 worker: worker(),
                 keyspace,
                 incarnation,

@@ -13,7 +13,7 @@ use std::num::NonZeroU32;
 use std::path::Path;
 
 use covey::internal::{Capture, Cause, FILE_BYTES_MAX, LINE_BYTES_MAX, LaneReport, Part, Report};
-use covey_mesh::feed::FeedHealth;
+use covey_mesh::subscriber::FeedHealth;
 use flate2::bufread::MultiGzDecoder;
 use serde::Serialize;
 

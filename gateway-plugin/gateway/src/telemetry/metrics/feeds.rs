@@ -5,7 +5,7 @@
 
 use std::fmt::Error;
 
-use covey_mesh::feed::{FeedHealth, FeedReport, Role};
+use covey_mesh::subscriber::{FeedHealth, FeedReport, Role};
 
 use crate::telemetry::page::Page;
 

@@ -8,7 +8,7 @@
 //! counted in *ticks*, one per placement, and a sample is never older than its descendants. Sizes are in prompt bytes,
 //! so that keyspaces can be mixed.
 
-use covey_crdt::change::Touched;
+use covey_crdt::change::AppliedPlacement;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::table::Table;
 use smallvec::SmallVec;
@@ -99,7 +99,7 @@ impl Stack {
     /// used together. Blocks more than `bytes_max` from the top may be dropped.
     pub(super) fn touch(
         &mut self,
-        touched: &Touched,
+        placement: &AppliedPlacement,
         block_bytes: u32,
         bytes_max: u64,
         mut report: impl FnMut(Reuse),
@@ -108,15 +108,15 @@ impl Stack {
             self.compact(bytes_max);
         }
 
-        let blocks = u64::from(touched.blocks()).min(bytes_max / u64::from(block_bytes));
-        let mut cursor = self.insert(touched, blocks as u32, block_bytes);
+        let blocks = u64::from(placement.blocks()).min(bytes_max / u64::from(block_bytes));
+        let mut cursor = self.insert(placement, blocks as u32, block_bytes);
         if cursor == ROOT {
             return;
         }
         self.tick += 1;
 
         // The walk to the root visits older samples first, so moving them does not change the remaining distances.
-        let held_blocks = touched.held_blocks.min(touched.prompt_blocks);
+        let held_blocks = placement.held_blocks.min(placement.prompt_blocks);
         let mut moved_bytes = 0;
         while cursor != ROOT {
             let run_tick = self.samples[cursor as usize].tick;
@@ -127,7 +127,7 @@ impl Stack {
                 let sample = &mut self.samples[cursor as usize];
                 let bytes = u64::from(sample.bytes);
                 run_bytes += bytes;
-                if sample.depth <= touched.prompt_blocks {
+                if sample.depth <= placement.prompt_blocks {
                     reuse.prompt_bytes += bytes;
                 }
                 if sample.depth <= held_blocks {
@@ -151,10 +151,10 @@ impl Stack {
     }
 
     /// Adds the new samples among a chain's first `blocks` blocks, and returns the index of its deepest sample.
-    fn insert(&mut self, touched: &Touched, blocks: u32, block_bytes: u32) -> u32 {
+    fn insert(&mut self, placement: &AppliedPlacement, blocks: u32, block_bytes: u32) -> u32 {
         // If the chain continues a recent one, only the added blocks have to be scanned.
-        let held = touched.held_blocks.min(blocks);
-        let end = touched.hash(held).and_then(|hash| self.end(hash));
+        let held = placement.held_blocks.min(blocks);
+        let end = placement.hash(held).and_then(|hash| self.end(hash));
         let known_blocks = if end.is_some() { held } else { 0 };
         let mut parent = end.unwrap_or(ROOT);
 
@@ -162,7 +162,7 @@ impl Stack {
         let bytes = self.gap_bytes.max(block_bytes);
         let threshold = (u64::from(u32::MAX) * u64::from(block_bytes) / u64::from(bytes)) as u32;
         let mut new = SmallVec::<[(u32, BlockHash); 32]>::new();
-        'scan: for (before, hashes) in touched.slices(known_blocks..blocks) {
+        'scan: for (before, hashes) in placement.slices(known_blocks..blocks) {
             let mut rest = hashes;
             while let Some(nth) = rest.iter().rposition(|hash| hash.0 as u32 <= threshold) {
                 if let Some(known) = self.by_tag.get(&tag(rest[nth])) {
@@ -185,7 +185,7 @@ impl Stack {
             self.by_tag.insert(tag(hash), parent);
         }
 
-        if let Some(last) = touched.hash(blocks) {
+        if let Some(last) = placement.hash(blocks) {
             self.ends[end_index(last)] = u64::from(tag(last)) << 32 | u64::from(parent);
         }
         parent

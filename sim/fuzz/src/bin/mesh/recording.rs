@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::hash::BlockHash;
@@ -14,10 +15,11 @@ use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_crdt::lane::LaneId;
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
 use covey_crdt::timestamp::WallMs;
-use covey_mesh::feed::{FeedHealth, FeedReport};
+use covey_mesh::subscriber::{FeedHealth, FeedReport};
 use covey_mesh::frame_kind;
 use covey_mesh::input::{Input, Link, Load, Local, MonoTime, Register};
-use covey_mesh::limits::{SETTLE_MS, Sizes};
+use covey_mesh::limits::{SETTLE_TIME, Sizes};
+use covey_mesh::time::millis;
 use covey_mesh::node::{Node, NodeConfig};
 use covey_mesh::output::Output;
 
@@ -139,7 +141,7 @@ impl Run {
             self.local(node, has_events);
         }
 
-        self.wait(SETTLE_MS + 1_000);
+        self.wait(millis(SETTLE_TIME) + 1_000);
     }
 
     /// Writes one update of each kind: a placement, worker load, an in-flight prompt, a named value (register), and the
@@ -154,7 +156,7 @@ impl Run {
         // Two-block prompts, with one of three shared first blocks.
         let chain: Arc<[_]> = [position % 3, 10 + position].map(BlockHash).into();
 
-        let placement = Local::Place {
+        let placement = Local::Placement {
             worker: worker(),
             keyspace: keyspace(),
             incarnation: incarnation.clone(),
@@ -300,7 +302,7 @@ fn new_node(name: &str, index: u64) -> Node {
         zone: None,
         key_id: HashKeyId(0),
         block_bytes: 256,
-        placement_ttl_ms: 3_600_000,
+        placement_ttl: Duration::from_hours(1),
         expect_peers: true,
     };
     let replica_id = ReplicaId::new(EPOCH_MS + index, 7);

@@ -64,23 +64,23 @@ fn watermark(
         .unwrap_or(Watermark::LOWEST)
 }
 
-/// Returns whether the touch with this timestamp has this incarnation.
+/// Returns whether the placement with this timestamp has this incarnation.
 fn is_of(
     oracle: &Oracle,
     key: &HolderKey,
     incarnation: &Incarnation,
     timestamp: Timestamp,
 ) -> bool {
-    let mut touches = oracle.ops().filter_map(|op| {
-        if let Op::Touch(touch) = op {
-            Some(touch)
+    let mut placements = oracle.ops().filter_map(|op| {
+        if let Op::Placement(placement) = op {
+            Some(placement)
         } else {
             None
         }
     });
-    touches.any(|touch| {
-        touch.timestamp == timestamp
-            && touch.worker == key.worker
-            && touch.incarnation == *incarnation
+    placements.any(|placement| {
+        placement.timestamp == timestamp
+            && placement.worker == key.worker
+            && placement.incarnation == *incarnation
     })
 }

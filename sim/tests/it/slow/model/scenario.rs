@@ -6,8 +6,9 @@ use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
 use covey_mesh::input::{Input, Local};
-use covey_mesh::limits::{PUSH_DELAY_MS, REPAIR_TIMEOUT_MS, Sizes};
+use covey_mesh::limits::{PUSH_DELAY, REPAIR_TIMEOUT, Sizes};
 use covey_mesh::node::Node;
+use covey_mesh::time::millis;
 use covey_simulator::check::oracle::Oracle;
 
 use super::cluster::{Cluster, Frame, NODES, start};
@@ -91,7 +92,7 @@ pub(crate) const ABORTED: Scenario = Scenario {
     actions: [
         &[Action::Place(0, &[1, 8])],
         &[],
-        &[Action::Wait(REPAIR_TIMEOUT_MS)],
+        &[Action::Wait(millis(REPAIR_TIMEOUT))],
     ],
     breaks: 0,
     has_sessions: true,
@@ -194,7 +195,7 @@ pub(crate) fn inputs(node: &Node, action: Action, oracle: &mut Oracle) -> Vec<(u
             let chain: Arc<[BlockHash]> = blocks.iter().map(|block| BlockHash(*block)).collect();
             let incarnation = incarnation(node, nth);
             oracle.accept(&worker(nth), &incarnation, &chain);
-            Local::Place {
+            Local::Placement {
                 worker: worker(nth),
                 keyspace: keyspace(),
                 incarnation,
@@ -212,7 +213,10 @@ pub(crate) fn inputs(node: &Node, action: Action, oracle: &mut Oracle) -> Vec<(u
             worker: worker(nth),
         },
     };
-    vec![(0, Input::Local(local)), (PUSH_DELAY_MS, Input::Elapsed)]
+    vec![
+        (0, Input::Local(local)),
+        (millis(PUSH_DELAY), Input::Elapsed),
+    ]
 }
 
 fn incarnation(node: &Node, nth: usize) -> Incarnation {
@@ -233,7 +237,7 @@ impl Scenario {
     /// Returns whether a gateway waits until a session times out.
     pub(crate) fn aborts_sessions(&self) -> bool {
         let waits =
-            |action: &Action| matches!(action, Action::Wait(ms) if *ms >= REPAIR_TIMEOUT_MS);
+            |action: &Action| matches!(action, Action::Wait(ms) if *ms >= millis(REPAIR_TIMEOUT));
         self.actions.iter().any(|actions| actions.iter().any(waits))
     }
 }

@@ -6,8 +6,6 @@
 //! and both ends start a link with empty sets.
 //!
 //! The sets always stay within their size limits (I9), even on a peer that has applied only some of the rows.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

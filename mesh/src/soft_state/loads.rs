@@ -3,13 +3,11 @@
 //! A *load register* holds the work that one gateway has outstanding on one worker. Only that gateway writes it, and it
 //! is sent to peers only when it changes. The register also says whether the gateway *lists* the worker (has it in its
 //! worker list) and can read its KV events. Listings determine who can own the worker's event feed, and keep a worker from
-//! being removed as [unlisted](crate::unlisted).
+//! being removed as [unlisted](crate::workers::unlisted).
 //!
 //! A peer's soft state only counts while the peer is *live*, meaning that the failure detector does not suspect it. The
 //! state is withdrawn from the host when the peer is suspected, and restored if the peer recovers. This also applies to
-//! [pending prompts](crate::pending) and [named registers](crate::registers).
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
+//! [pending prompts](crate::soft_state::pending) and [named registers](crate::soft_state::registers).
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,10 +22,10 @@ use covey_crdt::table::Table;
 use crate::context::Context;
 use crate::input::{Load, PendingHashes, Register};
 use crate::limits::LOADS_PER_FRAME;
-use crate::listings::{Listing, Listings};
 use crate::output::Output;
-use crate::pending::PendingSets;
-use crate::registers::Registers;
+use crate::soft_state::listings::{Listing, Listings};
+use crate::soft_state::pending::PendingSets;
+use crate::soft_state::registers::Registers;
 use crate::wire::{LoadRow, PendingRow, RegisterRow};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

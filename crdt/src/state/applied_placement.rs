@@ -1,4 +1,4 @@
-//! [`Touched`]: a local notification that a prompt was placed on a worker, used for traffic statistics.
+//! [`AppliedPlacement`]: a local notification that a prompt was placed on a worker, used for traffic statistics.
 //!
 //! Only ops from gateway logs produce this notification. State that arrives through anti-entropy repair does not,
 //! because it shows what is cached rather than what was requested.
@@ -12,16 +12,16 @@ use super::hashes::Hashes;
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
-use crate::op::Touch;
+use crate::op::Placement;
 
 /// An applied placement, together with its chain of block hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Touched {
+pub struct AppliedPlacement {
     /// The worker that computed the chain.
     pub worker: WorkerId,
     /// Keyspace of the block hashes.
     pub keyspace: Arc<Keyspace>,
-    /// See [`Touch::prompt_blocks`].
+    /// See [`Placement::prompt_blocks`].
     pub prompt_blocks: u32,
     /// How many leading blocks the worker already had, according to earlier placements.
     pub held_blocks: u32,
@@ -30,16 +30,16 @@ pub struct Touched {
     runs: SmallVec<[(Range<u32>, Hashes); 4]>,
 }
 
-impl Touched {
+impl AppliedPlacement {
     pub(super) fn new(
-        touch: &Touch,
+        placement: &Placement,
         runs: impl Iterator<Item = (Range<u32>, Hashes)>,
         held_blocks: u32,
     ) -> Self {
         Self {
-            worker: touch.worker.clone(),
-            keyspace: Arc::clone(&touch.keyspace),
-            prompt_blocks: touch.prompt_blocks,
+            worker: placement.worker.clone(),
+            keyspace: Arc::clone(&placement.keyspace),
+            prompt_blocks: placement.prompt_blocks,
             held_blocks,
             runs: runs.collect(),
         }

@@ -11,9 +11,10 @@
 //!
 //! Only the newest 4,096 tombstones are kept (R5), so an old op or replica can resurrect a removed worker. Replicas
 //! with equal version vectors may then differ until the next repair session. Such a worker is then treated like any
-//! other [unlisted](crate::unlisted) one.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
+//! other [unlisted](crate::workers::unlisted) one.
+
+pub(crate) mod idle_placements;
+pub(crate) mod unlisted;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,15 +24,16 @@ use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, WORKERS_MAX};
 use covey_crdt::mutant;
-use covey_crdt::op::{Op, Touch, WorkerUpdate};
+use covey_crdt::op::{Op, Placement, WorkerUpdate};
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
-use crate::events::raise_watermark;
-use crate::input::{Local, MonoTime, counted_restarts};
-use crate::limits::{FLAP_WINDOW_MS, FLAPS_MAX, WAITING_MAX};
+use crate::feeds::raise_watermark;
+use crate::input::{Local, counted_restarts};
+use crate::limits::{FLAP_WINDOW, FLAPS_MAX, WAITING_MAX};
 use crate::log::Logs;
-use crate::observe::mesh_event::{DropReason, MeshEvent};
+use crate::mesh_event::{DropReason, MeshEvent};
+use crate::time::MonoTime;
 
 /// The state needed to convert local events into ops.
 #[derive(Clone, Debug, Default)]
@@ -132,7 +134,7 @@ impl Workers {
         }
 
         match event {
-            Local::Place {
+            Local::Placement {
                 worker,
                 keyspace,
                 incarnation,
@@ -263,7 +265,7 @@ impl Workers {
     /// Counts a boot ID change against a sliding-window rate limit. Returns `false` if the worker is over the limit.
     fn try_record_boot_id_change(&mut self, now: MonoTime, worker: &WorkerId) -> bool {
         let recent = self.boot_id_changes.entry(worker.clone()).or_default();
-        recent.retain(|changed_at| now.since_ms(*changed_at) < FLAP_WINDOW_MS);
+        recent.retain(|changed_at| now.since(*changed_at) < FLAP_WINDOW);
         if recent.len() >= FLAPS_MAX {
             return false;
         }
@@ -277,7 +279,7 @@ impl Workers {
         self.boot_id_changes.retain(|_, changes| {
             changes
                 .back()
-                .is_some_and(|latest| now.since_ms(*latest) < FLAP_WINDOW_MS)
+                .is_some_and(|latest| now.since(*latest) < FLAP_WINDOW)
         });
     }
 }
@@ -367,7 +369,7 @@ fn publish_placement(
         return report_dropped(ctx, DropReason::Limit);
     };
 
-    let placement = Touch {
+    let placement = Placement {
         worker,
         keyspace: Arc::clone(keyspace),
         incarnation,
@@ -375,7 +377,7 @@ fn publish_placement(
         prompt_blocks: prompt_blocks.min(tip.depth),
         timestamp: logs.next_timestamp(ctx),
     };
-    logs.publish(ctx, &Op::Touch(placement));
+    logs.publish(ctx, &Op::Placement(placement));
     logs.replica.release(pinned_chain);
 }
 

@@ -8,30 +8,31 @@
 //! connected peer come from its last *exchange*, the periodic message with its clock, phase and version vector.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
 use crate::clock::MeshClock;
 use crate::context::Context;
-use crate::events::Events;
-use crate::input::MonoTime;
-use crate::limits::{SEQ_MAX, SUMMARY_MS, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED};
-use crate::load::Loads;
+use crate::feeds::Feeds;
+use crate::limits::{SEQ_MAX, SUMMARY_PEERS_MAX, SUMMARY_PEERS_SAMPLED, SUMMARY_PERIOD};
 use crate::log::Logs;
 use crate::members::{Members, Peer};
 use crate::node_config::NodeConfig;
 use crate::observe::directory::KnownGateway;
-use crate::observe::gossip::{Observer, summarize_worker};
-use crate::observe::reported::Reported;
-use crate::observe::status::{PeerStatus, Status};
-use crate::observe::summary::{
-    GatewayReport, MeshView, OmittedPeers, PeerSummary, ReplicaCounts, Summary,
-};
+use crate::observe::observer::{Observer, summarize_worker};
 use crate::phase::Phase;
 use crate::repair::Repair;
+use crate::reports::reported::Reported;
+use crate::reports::status::{PeerStatus, Status};
+use crate::reports::summary::{
+    GatewayReport, MeshView, OmittedPeers, PeerSummary, ReplicaCounts, Summary,
+};
+use crate::soft_state::loads::Loads;
+use crate::time::{MonoTime, micros, millis};
 
-/// How long summaries keep announcing that a gateway shut down, in milliseconds.
-const ANNOUNCE_LEFT_MS: u64 = 3 * SUMMARY_MS;
+/// How long summaries keep announcing that a gateway shut down.
+const ANNOUNCE_LEFT_FOR: Duration = SUMMARY_PERIOD.saturating_mul(3);
 
 /// A read-only borrow of the node components that reports are built from.
 pub(crate) struct Components<'a> {
@@ -41,7 +42,7 @@ pub(crate) struct Components<'a> {
     pub(crate) clock: &'a MeshClock,
     pub(crate) logs: &'a Logs,
     pub(crate) repair: &'a Repair,
-    pub(crate) events: &'a Events,
+    pub(crate) feeds: &'a Feeds,
     pub(crate) loads: &'a Loads,
     pub(crate) observer: &'a Observer,
 }
@@ -134,7 +135,7 @@ impl Components<'_> {
             left: entry.has_left,
             dropped_from_dns: self.observer.directory.is_excused_by_dns(now, name, entry),
             seed_record: entry.seed_record,
-            last_seen_ms: Some(entry.age_ms(now)),
+            last_seen_ms: Some(millis(entry.age(now))),
             ..PeerStatus::default()
         };
 
@@ -164,7 +165,7 @@ impl Components<'_> {
         status.zone = peer.zone.as_ref().map(ZoneName::to_string);
         status.dropped_from_dns = false;
         status.member = peer.is_reported_up;
-        status.rtt_us = peer.rtt_us;
+        status.rtt_us = peer.rtt.map(micros);
         status.quality = peer.quality;
 
         let Some(exchange) = peer.last_exchange else {
@@ -186,23 +187,23 @@ impl Components<'_> {
     fn add_replication_lag(&self, now: MonoTime, peer: ReplicaId, status: &mut PeerStatus) {
         let mut lag_ops = 0;
         let mut lag_feeds = 0;
-        let mut lag_ms = 0;
+        let mut lag = Duration::ZERO;
 
         // The peer has a claim for each gateway log and KV event feed in which it reported being ahead of us.
-        for (writer, peer_seq, behind_ms) in self.logs.gateways.claims_by(now, peer) {
+        for (writer, peer_seq, behind_for) in self.logs.gateways.claims_by(now, peer) {
             // The peer chooses these numbers, and other peers would reject our summary if the sum were out of range.
             let missing_ops = peer_seq.saturating_sub(self.logs.vector.seq(*writer));
             lag_ops = SEQ_MAX.min(lag_ops + missing_ops);
-            lag_ms = behind_ms.max(lag_ms);
+            lag = behind_for.max(lag);
         }
-        for (_, _, behind_ms) in self.logs.feeds.claims_by(now, peer) {
+        for (_, _, behind_for) in self.logs.feeds.claims_by(now, peer) {
             lag_feeds += 1;
-            lag_ms = behind_ms.max(lag_ms);
+            lag = behind_for.max(lag);
         }
 
         status.lag_ops = Some(lag_ops);
         status.lag_feeds = Some(lag_feeds);
-        status.lag_ms = Some(lag_ms);
+        status.lag_ms = Some(millis(lag));
 
         if let Some(row) = self.peer_view_of_local(peer) {
             status.their_lag_ops = row.lag_ops;
@@ -227,7 +228,7 @@ impl Components<'_> {
         // The peer sample rotates once a second. Each gateway starts at a different offset, so that together their
         // samples cover the mesh.
         let offset = u64::from(self.ctx.replica_id.0 as u16);
-        let rotation = self.ctx.time.0 / SUMMARY_MS + offset;
+        let rotation = self.ctx.time.0 / millis(SUMMARY_PERIOD) + offset;
 
         // A new gateway with other seeds could not tell that DNS has dropped a peer, and would miss it.
         let mut peers = self.peer_statuses(now);
@@ -245,7 +246,7 @@ impl Components<'_> {
             routing: self.observer.routing.clone(),
             peers,
             workers: Vec::new(),
-            feeds: self.events.summaries(now),
+            feeds: self.feeds.summaries(now),
             omitted,
             has_same_routing: false,
             zone: self.config.zone.as_ref().map(|zone| zone.as_str().into()),
@@ -363,7 +364,9 @@ fn aggregate_omitted(peers: &[PeerStatus]) -> Option<OmittedPeers> {
 fn must_be_reported(peer: &PeerStatus) -> bool {
     // Announce a shutdown, or gateways that had no link to the peer would mistake it for a crash.
     if peer.left {
-        return peer.last_seen_ms.is_none_or(|ms| ms < ANNOUNCE_LEFT_MS);
+        return peer
+            .last_seen_ms
+            .is_none_or(|ms| ms < millis(ANNOUNCE_LEFT_FOR));
     }
 
     let is_in_sync = peer.lag_ops == Some(0) && peer.lag_ms == Some(0);

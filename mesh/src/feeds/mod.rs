@@ -18,14 +18,12 @@
 //! - Two gateways have different ops or states at the same key, for example because two engine processes share a boot
 //!   ID. A subscriber that has *diverged* from the feed publishes nothing until it opens a generation or receives
 //!   another subscriber's state.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
-pub mod feed;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::codec::encode_stored;
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
@@ -39,27 +37,27 @@ use covey_crdt::table::Table;
 use covey_crdt::timestamp::{Hlc, LruRank, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use self::feed::{FeedHealth, FeedReport, Role};
 use self::transfer::{Exports, Fetches};
 pub(crate) use self::transfer::{can_hand_off, decline};
 use crate::context::Context;
-use crate::input::MonoTime;
 use crate::limits::{
-    CONFLICT_BACKOFF_MS, CONFLICT_DOUBLINGS, EXCHANGE_MS, FEED_REPORT_TTL_MS, FEED_STARTS_MAX,
-    FEED_STUCK_MS, LINGER_MS, SEQ_MAX, SETTLE_MS, TAKEOVER_MS, UNPUBLISHED_MAX,
+    CONFLICT_BACKOFF, CONFLICT_DOUBLINGS, EXCHANGE_PERIOD, FEED_REPORT_TTL, FEED_STARTS_MAX,
+    FEED_STUCK_AFTER, LINGER_TIME, SEQ_MAX, SETTLE_TIME, TAKEOVER_DELAY, UNPUBLISHED_MAX,
 };
-use crate::load::Loads;
 use crate::log::{FeedConflict, Logs};
 use crate::members::Members;
+use crate::mesh_event::MeshEvent;
 use crate::node_config::NodeConfig;
-use crate::observe::mesh_event::MeshEvent;
-use crate::observe::summary::FeedSummary;
 use crate::output::{FeedCommand, Output};
 use crate::phase::Phase;
+use crate::reports::summary::FeedSummary;
+use crate::soft_state::loads::Loads;
+use crate::subscriber::{FeedHealth, FeedReport, Role};
+use crate::time::MonoTime;
 
-/// The longest interval between role assignments, in milliseconds. Bounds how long roles can lag behind a change to the
+/// The longest interval between role assignments. Bounds how long roles can lag behind a change to the
 /// gateways' worker lists.
-const ASSIGN_PERIOD_MS: u64 = 1_000;
+const ASSIGN_PERIOD: Duration = Duration::from_secs(1);
 
 /// The local state of a feed that this gateway subscribes to, or used to.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +67,7 @@ struct Feed {
     /// The subscriber's latest progress report.
     report: FeedReport,
     reported_at: MonoTime,
-    /// The value of [`Events::version`] when the role or health last changed.
+    /// The value of [`Feeds::version`] when the role or health last changed.
     version: u64,
     /// Ops from the local subscriber that are not in the replica yet, oldest first.
     unpublished: VecDeque<UnpublishedOp>,
@@ -172,7 +170,7 @@ impl Feed {
         let mut report = self.report;
         report.since_ms = report.since_ms.saturating_add(age_ms);
         report.silence_ms = report.silence_ms.map(|ms| ms.saturating_add(age_ms));
-        if age_ms > FEED_REPORT_TTL_MS {
+        if now.since(self.reported_at) > FEED_REPORT_TTL {
             report.health = FeedHealth::Stale;
         }
 
@@ -184,8 +182,8 @@ impl Feed {
 
 /// This gateway's part in all feeds.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Events {
-    feeds: Table<WorkerId, Feed>,
+pub(crate) struct Feeds {
+    by_worker: Table<WorkerId, Feed>,
     /// The workers whose KV events this gateway is able to subscribe to.
     readable: BTreeSet<WorkerId>,
     /// When this gateway became eligible to own feeds, or `None` if it is not eligible.
@@ -203,18 +201,20 @@ pub(crate) struct Events {
     exports: Exports,
 }
 
-impl Events {
+impl Feeds {
     pub(crate) fn can_read_any(&self) -> bool {
         !self.readable.is_empty()
     }
 
     pub(crate) fn role(&self, worker: &WorkerId) -> Role {
-        self.feeds.get(worker).map_or(Role::Off, |feed| feed.role)
+        self.by_worker
+            .get(worker)
+            .map_or(Role::Off, |feed| feed.role)
     }
 
     /// Stores a progress report from the local subscriber.
     pub(crate) fn on_report(&mut self, now: MonoTime, worker: &WorkerId, report: FeedReport) {
-        let Some(feed) = self.feeds.get_mut(worker) else {
+        let Some(feed) = self.by_worker.get_mut(worker) else {
             return;
         };
 
@@ -231,7 +231,7 @@ impl Events {
     /// in case they have to take over.
     pub(crate) fn on_op(&mut self, ctx: &mut Context, logs: &mut Logs, op: StoredOp) {
         let worker = op.worker.clone();
-        let feed = match self.feeds.get_mut(&worker) {
+        let feed = match self.by_worker.get_mut(&worker) {
             Some(feed) if feed.role.is_subscribed() => feed,
             _ => return ctx.record_event(MeshEvent::FeedOpDropped),
         };
@@ -267,7 +267,7 @@ impl Events {
 
     /// Publishes a feed's queued ops in order, stopping at a gap. Returns whether any of them was new to the replica.
     fn publish_queued(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) -> bool {
-        let Some(feed) = self.feeds.get_mut(worker) else {
+        let Some(feed) = self.by_worker.get_mut(worker) else {
             return false;
         };
 
@@ -304,7 +304,7 @@ impl Events {
     fn check_unpublished(&mut self, ctx: &mut Context, logs: &mut Logs) {
         // Sort by worker, so that the outputs do not depend on the hash table's order.
         let feeds_to_check: BTreeMap<_, _> = self
-            .feeds
+            .by_worker
             .iter_mut()
             .filter(|(_, feed)| !feed.unpublished.is_empty() || feed.has_diverged())
             .collect();
@@ -320,9 +320,9 @@ impl Events {
             }
 
             if let Some(oldest) = feed.unpublished.front() {
-                let waited_ms = ctx.now.since_ms(oldest.created_at);
-                if feed.role.is_subscribed() && waited_ms >= TAKEOVER_MS {
-                    overdue.push((worker.clone(), waited_ms));
+                let waited = ctx.now.since(oldest.created_at);
+                if feed.role.is_subscribed() && waited >= TAKEOVER_DELAY {
+                    overdue.push((worker.clone(), waited));
                 }
             }
         }
@@ -330,19 +330,25 @@ impl Events {
         for (worker, head) in diverged {
             self.handle_conflict(ctx, &worker, head);
         }
-        for (worker, waited_ms) in overdue {
-            self.take_over(ctx, logs, worker, waited_ms);
+        for (worker, waited) in overdue {
+            self.take_over(ctx, logs, worker, waited);
         }
     }
 
-    /// Publishes a feed's overdue ops. If a gap has blocked them for [`FEED_STUCK_MS`] and no peer can fill it,
+    /// Publishes a feed's overdue ops. If a gap has blocked them for [`FEED_STUCK_AFTER`] and no peer can fill it,
     /// assumes that the missing ops are lost and requests a new generation.
-    fn take_over(&mut self, ctx: &mut Context, logs: &mut Logs, worker: WorkerId, waited_ms: u64) {
+    fn take_over(
+        &mut self,
+        ctx: &mut Context,
+        logs: &mut Logs,
+        worker: WorkerId,
+        waited: Duration,
+    ) {
         if self.publish_queued(ctx, logs, &worker) {
             ctx.record_event(MeshEvent::TakenOver { worker });
-        } else if waited_ms >= FEED_STUCK_MS
+        } else if waited >= FEED_STUCK_AFTER
             && !logs.feeds.is_behind(&worker)
-            && let Some(feed) = self.feeds.get_mut(&worker)
+            && let Some(feed) = self.by_worker.get_mut(&worker)
         {
             feed.unpublished.clear();
             request_generation(ctx, worker);
@@ -356,7 +362,7 @@ impl Events {
     /// engine produces none, so the feed would never catch up (I10).
     fn recover_lost_ops(&mut self, ctx: &mut Context, logs: &Logs) {
         let published_feeds = self
-            .feeds
+            .by_worker
             .iter_mut()
             .filter(|(_, feed)| feed.role == Role::Publisher);
 
@@ -372,7 +378,7 @@ impl Events {
 
             track_since(&mut feed.ahead_since, is_ahead, ctx.now);
             if let Some(ahead_since) = feed.ahead_since
-                && ctx.now.since_ms(ahead_since) >= FEED_STUCK_MS
+                && ctx.now.since(ahead_since) >= FEED_STUCK_AFTER
             {
                 feed.ahead_since = None;
                 stuck_workers.insert(worker.clone());
@@ -399,7 +405,7 @@ impl Events {
     ///
     /// A snapshot can contain a million blocks, so repeated conflicts are subject to exponential backoff.
     fn handle_conflict(&mut self, ctx: &mut Context, worker: &WorkerId, key: StoredKey) -> bool {
-        let Some(feed) = self.feeds.get_mut(worker) else {
+        let Some(feed) = self.by_worker.get_mut(worker) else {
             return false;
         };
 
@@ -415,8 +421,8 @@ impl Events {
                 return false;
             }
 
-            let backoff_ms = CONFLICT_BACKOFF_MS << last.repeats.min(CONFLICT_DOUBLINGS);
-            if ctx.now.since_ms(last.handled_at) < backoff_ms {
+            let backoff = CONFLICT_BACKOFF * 2_u32.pow(last.repeats.min(CONFLICT_DOUBLINGS));
+            if ctx.now.since(last.handled_at) < backoff {
                 return false;
             }
             repeats = last.repeats + 1;
@@ -436,7 +442,7 @@ impl Events {
     /// Returns a status row for each feed that this gateway subscribes to, most recently changed first.
     pub(crate) fn summaries(&self, now: MonoTime) -> Vec<FeedSummary> {
         let mut subscribed: Vec<_> = self
-            .feeds
+            .by_worker
             .iter()
             .filter(|(_, feed)| feed.role.is_subscribed())
             .collect();
@@ -463,7 +469,7 @@ impl Events {
 ///
 /// Ordinary evictions do not remove placements. If the gateway tokenizes differently from the engine, placements are
 /// the only way to find a conversation, and KV events must never make routing worse (I13).
-impl Events {
+impl Feeds {
     /// Removes the placements that predate each recorded cache clear. Must only be called while the gateway may publish
     /// ops, which can be long after the clear.
     pub(crate) fn publish_cache_clears(&mut self, ctx: &mut Context, logs: &mut Logs) {
@@ -512,7 +518,7 @@ impl Candidate<'_> {
 ///
 /// Each gateway computes its roles independently, so during a partition both sides cover all workers. Disagreement is
 /// harmless, because feed ops do not depend on who publishes them.
-impl Events {
+impl Feeds {
     /// Records whether this gateway can read a worker's KV events. Gaining access triggers a role assignment, and
     /// losing it ends the subscription.
     pub(crate) fn set_readable(
@@ -529,7 +535,7 @@ impl Events {
             }
         } else if self.readable.remove(&worker) {
             self.set_role(ctx, logs, &worker, Role::Off);
-            self.feeds.remove(&worker);
+            self.by_worker.remove(&worker);
         }
     }
 
@@ -570,7 +576,7 @@ impl Events {
         track_since(&mut self.eligible_since, is_eligible, now);
     }
 
-    /// Returns the gateways that have been eligible for [`SETTLE_MS`], starting with this one if it qualifies. A
+    /// Returns the gateways that have been eligible for [`SETTLE_TIME`], starting with this one if it qualifies. A
     /// gateway that expects no peers skips the wait.
     fn candidates(
         &self,
@@ -578,13 +584,13 @@ impl Events {
         members: &Members,
         config: &NodeConfig,
     ) -> Vec<(GatewayName, ReplicaId)> {
-        let has_settled = |since| ctx.now.since_ms(since) >= SETTLE_MS || !config.expect_peers;
+        let has_settled = |since| ctx.now.since(since) >= SETTLE_TIME || !config.expect_peers;
         let mut candidates = Vec::new();
 
         // Wait slightly longer for ourselves than for peers. Otherwise, we would briefly be the only candidate and
         // claim every feed.
         if let Some(since) = self.eligible_since
-            && has_settled(since.plus_ms(2 * EXCHANGE_MS))
+            && has_settled(since + 2 * EXCHANGE_PERIOD)
         {
             candidates.push((config.name.clone(), ctx.replica_id));
         }
@@ -616,7 +622,7 @@ impl Events {
         if gateways == self.last_candidates && ctx.now < self.next_assignment_at {
             return;
         }
-        self.next_assignment_at = ctx.now.plus_ms(ASSIGN_PERIOD_MS);
+        self.next_assignment_at = ctx.now + ASSIGN_PERIOD;
 
         // Hash each name once, instead of once per worker.
         let candidates: Vec<_> = gateways
@@ -656,7 +662,7 @@ impl Events {
     }
 
     /// Returns the role that this gateway should now have for a feed. This follows rendezvous hashing, except that a
-    /// former owner stays subscribed for [`LINGER_MS`].
+    /// former owner stays subscribed for [`LINGER_TIME`].
     fn next_role(
         &self,
         ctx: &Context,
@@ -666,7 +672,7 @@ impl Events {
         candidates: &[Candidate<'_>],
     ) -> Role {
         let assigned = rendezvous_role(worker, ctx.replica_id, candidates, loads);
-        let (current, role_since) = match self.feeds.get(worker) {
+        let (current, role_since) = match self.by_worker.get(worker) {
             Some(feed) => (feed.role, feed.role_since),
             None => (Role::Off, ctx.now),
         };
@@ -684,18 +690,18 @@ impl Events {
 
         match (current, assigned) {
             (Role::Standby | Role::Publisher, Role::Off) => Role::Leaving,
-            (Role::Leaving, Role::Off) if ctx.now.since_ms(role_since) < LINGER_MS => Role::Leaving,
+            (Role::Leaving, Role::Off) if ctx.now.since(role_since) < LINGER_TIME => Role::Leaving,
             _ => assigned,
         }
     }
 
     /// Changes this gateway's role for a feed, and notifies the host so that it can start or stop the subscriber.
     fn set_role(&mut self, ctx: &mut Context, logs: &mut Logs, worker: &WorkerId, role: Role) {
-        let is_new_feed = !self.feeds.contains_key(worker);
-        if is_new_feed && (role == Role::Off || self.feeds.len() >= WORKERS_MAX) {
+        let is_new_feed = !self.by_worker.contains_key(worker);
+        if is_new_feed && (role == Role::Off || self.by_worker.len() >= WORKERS_MAX) {
             return;
         }
-        let feed = self.feeds.entry(worker.clone()).or_default();
+        let feed = self.by_worker.entry(worker.clone()).or_default();
         if feed.role == role {
             return;
         }
@@ -736,7 +742,7 @@ impl Events {
         self.exports = Exports::default();
         self.eligible_since = None;
         self.next_assignment_at = now;
-        self.feeds
+        self.by_worker
             .retain(|_, feed: &mut Feed| feed.role.is_subscribed());
     }
 }

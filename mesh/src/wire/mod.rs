@@ -19,7 +19,7 @@ use smol_str::SmolStr;
 use self::extensible::Extensible;
 use crate::clock::ClockReport;
 use crate::limits::{FRAME_BYTES_MAX, WIRE_VERSION, WIRE_VERSION_MIN};
-use crate::observe::summary::Summary;
+use crate::reports::summary::Summary;
 
 /// The deepest nesting allowed in an envelope, which bounds the decoder's recursion.
 const NESTING_DEPTH_MAX: usize = 16;

@@ -14,10 +14,11 @@ use covey_crdt::placed::Placed;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use crate::context::Context;
-use crate::events::{is_owner, raise_watermark};
+use crate::feeds::{is_owner, raise_watermark};
 use crate::log::Logs;
 use crate::members::Members;
 use crate::node_config::NodeConfig;
+use crate::time::millis;
 
 /// Expires the idle placements of the workers that this gateway owns.
 pub(crate) fn expire_idle(
@@ -26,7 +27,7 @@ pub(crate) fn expire_idle(
     members: &Members,
     config: &NodeConfig,
 ) {
-    let Some(cutoff_ms) = ctx.time.0.checked_sub(config.placement_ttl_ms) else {
+    let Some(cutoff_ms) = ctx.time.0.checked_sub(millis(config.placement_ttl)) else {
         return;
     };
     let cutoff = Timestamp {

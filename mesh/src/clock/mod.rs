@@ -12,18 +12,17 @@
 //! A gateway follows the median of these times, including its own. That one rule makes a new gateway adopt the mesh's
 //! time, cancels drift, and makes the smaller of two sides adopt the larger one's time when they meet. [`Source`]
 //! decides who has a vote, and [`Seniority`] breaks ties.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
 
-use crate::input::MonoTime;
-use crate::limits::{CLOCK_READING_TTL_MS, SEQ_MAX, TIME_TOLERANCE_MS};
+use crate::limits::{CLOCK_READING_TTL, SEQ_MAX, TIME_TOLERANCE};
+use crate::time::{MonoTime, micros};
 
 /// How long a lone gateway's time can be outvoted by gateways that start after it, as in a restart of the whole mesh.
 const ESTABLISHED_S: u32 = 60;
@@ -78,12 +77,12 @@ struct Reading {
     report: ClockReport,
     received_at: MonoTime,
     /// The peer wrote the report at most this long before it was received.
-    rtt_us: u64,
+    rtt: Duration,
 }
 
 impl Reading {
     fn is_valid(&self, now: MonoTime) -> bool {
-        now.since_ms(self.received_at) <= CLOCK_READING_TTL_MS
+        now.since(self.received_at) <= CLOCK_READING_TTL
     }
 
     /// Returns how far the peer's time is certain to be ahead of a local clock that runs `offset_us` ahead of the
@@ -92,7 +91,7 @@ impl Reading {
         let local_us = i128::from(self.received_at.us) + offset_us;
         let least_us = i128::from(self.report.time_ms) * 1_000 - local_us;
         // Add a millisecond, because the peer rounded its time down.
-        let most_us = least_us + i128::from(self.rtt_us) + 1_000;
+        let most_us = least_us + i128::from(micros(self.rtt)) + 1_000;
 
         0.clamp(least_us, most_us)
     }
@@ -105,7 +104,7 @@ struct Vote {
     lead_us: i128,
     seniority: Seniority,
     /// How much further away the voter's time may be.
-    uncertainty_us: u64,
+    uncertainty: Duration,
 }
 
 /// A gateway's mesh time, and its readings of its peers' clocks.
@@ -173,18 +172,18 @@ impl MeshClock {
         }
     }
 
-    /// Records a report that `peer` wrote at most `rtt_us` ago. Returns whether the peer has a different time.
+    /// Records a report that `peer` wrote at most `rtt` ago. Returns whether the peer has a different time.
     pub(crate) fn record(
         &mut self,
         now: MonoTime,
         peer: ReplicaId,
         report: ClockReport,
-        rtt_us: u64,
+        rtt: Duration,
     ) -> bool {
         let reading = Reading {
             report,
             received_at: now,
-            rtt_us,
+            rtt,
         };
         self.readings.insert(peer, reading);
 
@@ -203,8 +202,8 @@ impl MeshClock {
         // With no good time of its own, a gateway does best to assume that the delay is the same in both directions.
         let mut step_us = winner.lead_us;
         if is_other_side {
-            let guess_us = (winner.uncertainty_us / 2).min(TIME_TOLERANCE_MS * 1_000);
-            step_us += step_us.signum() * i128::from(guess_us);
+            let guess = (winner.uncertainty / 2).min(TIME_TOLERANCE);
+            step_us += step_us.signum() * i128::from(micros(guess));
         }
         self.offset_us += step_us;
 
@@ -245,7 +244,7 @@ impl MeshClock {
                 votes.push(Vote {
                     lead_us: reading.lead_us(self.offset_us),
                     seniority: reading.report.seniority,
-                    uncertainty_us: reading.rtt_us,
+                    uncertainty: reading.rtt,
                 });
             }
         }
@@ -255,7 +254,7 @@ impl MeshClock {
             votes.push(Vote {
                 lead_us: self.reported_offset_us() - self.offset_us,
                 seniority: self.seniority(now),
-                uncertainty_us: 0,
+                uncertainty: Duration::ZERO,
             });
         }
         votes
@@ -270,7 +269,7 @@ impl MeshClock {
     }
 
     fn seniority(&self, now: MonoTime) -> Seniority {
-        let elapsed_s = u32::try_from(now.since_ms(self.seniority_at) / 1_000).unwrap_or(u32::MAX);
+        let elapsed_s = u32::try_from(now.since(self.seniority_at).as_secs()).unwrap_or(u32::MAX);
         Seniority {
             age_s: self.seniority.age_s.saturating_add(elapsed_s),
             ..self.seniority
@@ -355,7 +354,7 @@ fn side_seniority(votes: &[Vote], member: Vote) -> Seniority {
 }
 
 fn is_within_tolerance(difference_us: i128) -> bool {
-    difference_us.abs() <= i128::from(TIME_TOLERANCE_MS) * 1_000
+    difference_us.abs() <= i128::from(micros(TIME_TOLERANCE))
 }
 
 /// Returns the offset from the monotonic clock of a clock that reads `time_ms` at `now`.

@@ -5,8 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::observe::seeds::SeedRecord;
+use crate::limits::HEARTBEAT_PERIOD;
 pub use crate::phase::Phase;
+use crate::reports::seeds::SeedRecord;
+use crate::time::millis;
 
 /// A node's status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -124,7 +126,7 @@ pub struct LinkQuality {
 /// A linked peer is considered unreachable after this many milliseconds without an exchange. Exchanges are sent at
 /// least every 800 ms, but can be late on a busy machine.
 pub const LAST_SEEN_MS_MAX: u64 = 1_200;
-const _: () = assert!(LAST_SEEN_MS_MAX >= crate::limits::HEARTBEAT_MS * 3 / 2);
+const _: () = assert!(LAST_SEEN_MS_MAX >= millis(HEARTBEAT_PERIOD) * 3 / 2);
 
 impl PeerStatus {
     /// Returns whether the peer should be running, so that its absence is a fault.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use covey_crdt::id::WorkerId;
 
 use crate::input::{Load, Local, PendingHashes, Register};
-use crate::registers::Registers;
+use crate::soft_state::registers::Registers;
 
 /// The latest sample of a gateway's load, pending (in-flight) prompts and named registers.
 #[derive(Debug, Default)]

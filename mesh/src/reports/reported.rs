@@ -25,10 +25,10 @@ pub trait Row: Clone {
 }
 
 /// Rows that arrived together, sorted by worker.
-pub(super) type Page<T> = Arc<Vec<T>>;
+pub(crate) type Page<T> = Arc<Vec<T>>;
 
 /// Sorts rows into a page.
-pub(super) fn page<T: Row>(mut rows: Vec<T>) -> Page<T> {
+pub(crate) fn page<T: Row>(mut rows: Vec<T>) -> Page<T> {
     rows.sort_by(|left, right| left.worker().cmp(&right.worker()));
     Arc::new(rows)
 }
@@ -37,7 +37,7 @@ pub(super) fn page<T: Row>(mut rows: Vec<T>) -> Page<T> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reported<T> {
     /// Pages, oldest first.
-    pub(super) pages: Vec<Aged<Page<T>>>,
+    pub(crate) pages: Vec<Aged<Page<T>>>,
 }
 
 impl<T: Row> Reported<T> {

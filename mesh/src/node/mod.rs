@@ -15,12 +15,12 @@
 //! - *Repair* is anti-entropy: fetching missing state from a peer, the *donor*. A replica's *phase* is *joining* at
 //!   startup, *clean* while its version vector describes it exactly, and *dirty* while it has repaired state that the
 //!   vector does not count yet.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
+mod pace;
 mod saved;
 
 use std::array::TryFromSliceError;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::codec::decode_op;
@@ -32,44 +32,45 @@ use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde_bytes::ByteBuf;
 
+use self::pace::{Advertised, Pace};
 pub use self::saved::{MalformedSection, Restore, Save};
 use crate::class::Class;
 use crate::clock::MeshClock;
 use crate::context::Context;
-use crate::events::feed::Role;
-use crate::events::{Events, can_hand_off, decline};
-use crate::idle_placements::expire_idle;
-use crate::input::{Input, Link, Local, Member, MonoTime};
+use crate::feeds::{Feeds, can_hand_off, decline};
+use crate::input::{Input, Link, Local, Member};
 use crate::limits::{
-    ALL_FEEDS_PERIOD_MS, EXPIRY_PERIOD_MS, FEEDS_PER_FRAME, MAINTENANCE_MS, REPLICA_AHEAD_MS_MAX,
+    ALL_FEEDS_PERIOD, EXPIRY_PERIOD, FEEDS_PER_FRAME, MAINTENANCE_PERIOD, REPLICA_AHEAD_MAX,
     REPLICA_IDS_PER_FRAME, Sizes,
 };
-use crate::load::Loads;
 use crate::log::Logs;
 use crate::members::{LastExchange, Members, SentVersionVector};
+use crate::mesh_event::{MeshEvent, RepairReason};
 pub use crate::node_config::NodeConfig;
+use crate::observe::components::Components;
 pub use crate::observe::directory::Directory;
-use crate::observe::gossip::Observer;
-use crate::observe::inspection::{Page, Query};
-use crate::observe::mesh_event::{MeshEvent, RepairReason};
+use crate::observe::observer::Observer;
 use crate::observe::pages;
-use crate::observe::report::Components;
-use crate::observe::seeds::SeedView;
-use crate::observe::status::{LinkQuality, Status};
-use crate::observe::summary::{MeshView, Summary};
 use crate::output::{NewReplicaId, Output};
-use crate::pace::{Advertised, Pace};
 use crate::phase::Phase;
 use crate::repair::Repair;
-use crate::unlisted::Unlisted;
+use crate::reports::inspection::{Page, Query};
+use crate::reports::seeds::SeedView;
+use crate::reports::status::{LinkQuality, Status};
+use crate::reports::summary::{MeshView, Summary};
+use crate::soft_state::loads::Loads;
+use crate::subscriber::Role;
+use crate::time::{MonoTime, millis};
 use crate::version_vector::{VersionVector, decode_positions, encode_positions};
 use crate::wire::{
     ContentReply, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, PullEnd,
 };
 use crate::workers::Workers;
+use crate::workers::idle_placements::expire_idle;
+use crate::workers::unlisted::Unlisted;
 
-/// How far two monotonic clocks can drift apart while a peer holds an echo, in microseconds.
-const ECHO_DRIFT_US: u64 = 1_000;
+/// How far two monotonic clocks can drift apart while a peer holds an echo.
+const ECHO_DRIFT: Duration = Duration::from_millis(1);
 /// How many characters of a foreign cluster's name are kept for display.
 const CLUSTER_NAME_CHARS_MAX: usize = 64;
 
@@ -87,7 +88,7 @@ pub struct Node {
     /// Repair sessions, which also determine the replica's phase.
     pub(crate) repair: Repair,
     /// Feed ownership and publishing.
-    pub(crate) events: Events,
+    pub(crate) feeds: Feeds,
     /// Soft state: load, pending prompts and named registers.
     pub(crate) loads: Loads,
     /// Converts local events about workers into ops.
@@ -120,14 +121,14 @@ impl Node {
             clock: MeshClock::new(now, wall),
             logs: Logs::default(),
             repair: Repair::new(now, config.expect_peers),
-            events: Events::default(),
+            feeds: Feeds::default(),
             loads: Loads::default(),
             workers: Workers::default(),
             unlisted: Unlisted::default(),
             observer: Observer::default(),
             pace: Pace::default(),
-            next_maintenance_at: now.plus_ms(MAINTENANCE_MS),
-            next_expiry_at: now.plus_ms(EXPIRY_PERIOD_MS),
+            next_maintenance_at: now + MAINTENANCE_PERIOD,
+            next_expiry_at: now + EXPIRY_PERIOD,
             last_phase: Phase::Joining,
             config,
         };
@@ -212,7 +213,7 @@ impl Node {
             phase: self.last_phase,
             digest: self.logs.replica.digest(),
             vector_hash: self.logs.vector.hash(),
-            reads_events: self.events.can_read_any(),
+            reads_events: self.feeds.can_read_any(),
         };
         let quiet_period_ended = self.pace.record_state(now, state);
         if quiet_period_ended {
@@ -220,8 +221,8 @@ impl Node {
         }
 
         let has_unfinished_work = self.observer.has_changes
-            || self.events.has_changes
-            || self.events.has_chunks_ready()
+            || self.feeds.has_changes
+            || self.feeds.has_chunks_ready()
             || self.logs.gateways.is_incomplete()
             || self.logs.feeds.is_incomplete();
         if has_unfinished_work {
@@ -294,12 +295,12 @@ impl Node {
         self.ctx.adopt_replica_id(replica_id);
         self.members.has_accepted_any_peer = false;
         if discard_replica {
-            self.events.stop_subscribers(&mut self.ctx, &mut self.logs);
+            self.feeds.stop_subscribers(&mut self.ctx, &mut self.logs);
         }
         self.logs.adopt_replica_id(&mut self.ctx, discard_replica);
         self.repair
             .adopt_replica_id(now, discard_replica, self.config.expect_peers);
-        self.events.adopt_replica_id(now);
+        self.feeds.adopt_replica_id(now);
 
         self.finish_turn();
     }
@@ -323,7 +324,7 @@ impl Node {
         // Timestamps never decrease, so after a large step back all new ops would be dated in the future, and no peer
         // would accept them. Start over with the peers' state instead (R8).
         let ahead_ms = self.logs.clock().ms().saturating_sub(self.ctx.time.0);
-        if ahead_ms > REPLICA_AHEAD_MS_MAX && !mutant::is_active("step-back-ignored") {
+        if ahead_ms > millis(REPLICA_AHEAD_MAX) && !mutant::is_active("step-back-ignored") {
             self.repair
                 .saved
                 .set_outdated(&self.logs.replica, step_ms.unwrap_or(0));
@@ -365,16 +366,16 @@ impl Node {
             }
             Local::CanReadEvents { worker, can_read } => {
                 loads.local.set_can_read_events(worker.clone(), can_read);
-                self.events.set_readable(ctx, logs, worker, can_read);
+                self.feeds.set_readable(ctx, logs, worker, can_read);
             }
             Local::FeedOp(op) => {
                 self.pace.record_activity(ctx.now);
-                self.events.on_op(ctx, logs, *op);
+                self.feeds.on_op(ctx, logs, *op);
             }
-            Local::FeedReport { worker, report } => self.events.on_report(ctx.now, &worker, report),
+            Local::FeedReport { worker, report } => self.feeds.on_report(ctx.now, &worker, report),
             Local::RequestHandOff { worker } => self.request_hand_off(worker),
             Local::HandOff { to, worker, state } => {
-                self.events.on_export(ctx, logs, to, worker, state);
+                self.feeds.on_export(ctx, logs, to, worker, state);
             }
             Local::RoutingStats(stats) => self.observer.routing = Some(*stats),
             Local::Leave => return self.leave(),
@@ -386,7 +387,7 @@ impl Node {
                 loads.local.set_listed(worker.clone(), false);
                 self.on_worker_event(event);
             }
-            Local::Place { .. }
+            Local::Placement { .. }
             | Local::Reset { .. }
             | Local::RaiseIncarnation { .. }
             | Local::Labelled { .. } => self.on_worker_event(event),
@@ -411,7 +412,7 @@ impl Node {
             .observer
             .subscribers(&worker, |feed| can_hand_off(feed.report.health));
         candidates.retain(|peer| self.members.is_live(*peer));
-        self.events
+        self.feeds
             .request_hand_off(&mut self.ctx, worker, &candidates);
     }
 
@@ -518,7 +519,7 @@ impl Node {
 
         self.loads.forget_peer(replica_id);
         self.repair.on_link_down(&mut self.ctx, replica_id);
-        self.events
+        self.feeds
             .on_link_down(&mut self.ctx, &mut self.logs, replica_id);
         self.logs.forget_peer(replica_id);
         self.members.remove(replica_id);
@@ -551,7 +552,7 @@ impl Node {
             self.push();
         }
 
-        self.events
+        self.feeds
             .send_chunks(&mut self.ctx, &mut self.repair.donor.budget);
 
         let is_maintenance_due = self.next_maintenance_at <= now;
@@ -586,7 +587,7 @@ impl Node {
         self.repair.maintain(ctx, logs, members);
 
         let is_ready = self.repair.has_joined() && !self.workers.has_left;
-        self.events
+        self.feeds
             .maintain(ctx, logs, members, &self.loads, &self.config, is_ready);
 
         // Expiry deletes state on every gateway, so it requires a clean replica.
@@ -596,11 +597,11 @@ impl Node {
                 .remove_departed(ctx, logs, &self.loads, &mut self.workers);
         }
         if may_expire && self.next_expiry_at <= ctx.now {
-            self.next_expiry_at = ctx.now.plus_ms(EXPIRY_PERIOD_MS);
+            self.next_expiry_at = ctx.now + EXPIRY_PERIOD;
             expire_idle(ctx, logs, members, &self.config);
-            let ttl_ms = self.config.placement_ttl_ms;
+            let ttl = self.config.placement_ttl;
             self.unlisted
-                .collect(ctx, logs, &self.loads, &mut self.workers, ttl_ms);
+                .collect(ctx, logs, &self.loads, &mut self.workers, ttl);
             self.workers.trim(ctx.now);
             self.observer.trim(ctx.now, members.accepted());
         }
@@ -614,7 +615,7 @@ impl Node {
 
         // A joining node does not pull, because it gets its initial state through repair.
         if self.repair.has_joined() {
-            logs.pull(ctx, members, |worker| self.events.is_fetching(worker));
+            logs.pull(ctx, members, |worker| self.feeds.is_fetching(worker));
         }
         logs.resolve_missing_content(ctx, members);
     }
@@ -622,7 +623,7 @@ impl Node {
     /// Sends peers this gateway's summary if the regular one is due or something notable changed.
     fn send_summary_if_due(&mut self) {
         let now = self.ctx.now;
-        self.observer.has_changes |= std::mem::take(&mut self.events.has_changes);
+        self.observer.has_changes |= std::mem::take(&mut self.feeds.has_changes);
         if !self.observer.is_due(now, self.members.size_factor()) {
             return;
         }
@@ -645,14 +646,14 @@ impl Node {
         let Self { ctx, logs, .. } = self;
 
         if self.repair.has_joined() && !self.workers.has_left {
-            self.events.publish_cache_clears(ctx, logs);
+            self.feeds.publish_cache_clears(ctx, logs);
             for (worker, record) in self.repair.saved.take_labels() {
                 self.workers.republish_labels(ctx, logs, worker, record);
             }
         }
 
         logs.emit_changes(ctx);
-        self.events.resolve_conflicts(ctx, logs);
+        self.feeds.resolve_conflicts(ctx, logs);
 
         // The ops applied in this turn may be the last ones that a dirty replica was waiting for.
         self.repair.clear_reached_targets(ctx.now, logs);
@@ -771,7 +772,7 @@ impl Node {
             clock: &self.clock,
             logs: &self.logs,
             repair: &self.repair,
-            events: &self.events,
+            feeds: &self.feeds,
             loads: &self.loads,
             observer: &self.observer,
         }
@@ -780,7 +781,7 @@ impl Node {
     /// Returns this gateway's role for a worker's feed.
     #[must_use]
     pub fn feed_role(&self, worker: &WorkerId) -> Role {
-        self.events.role(worker)
+        self.feeds.role(worker)
     }
 
     /// Injects a fault for end-to-end tests: from now on, placements advance the version vector without changing the
@@ -915,7 +916,7 @@ impl Node {
 
             Message::RepairRequest(request) => {
                 // Chunks that are already waiting go first, so that repair sessions cannot starve state transfers.
-                self.events.send_chunks(ctx, &mut repair.donor.budget);
+                self.feeds.send_chunks(ctx, &mut repair.donor.budget);
                 repair.on_request(ctx, logs, members, from, &request);
             }
             Message::RepairContent(content) => {
@@ -930,8 +931,8 @@ impl Node {
             }
             Message::RepairEnd(end) => repair.on_end(logs, members, from, &end),
 
-            Message::TransferRequest(request) => self.events.on_request(ctx, logs, from, &request),
-            Message::TransferChunk(chunk) => self.events.on_chunk(ctx, logs, from, &chunk),
+            Message::TransferRequest(request) => self.feeds.on_request(ctx, logs, from, &request),
+            Message::TransferChunk(chunk) => self.feeds.on_chunk(ctx, logs, from, &chunk),
 
             Message::Summary(summary) => {
                 if !self.observer.on_summary(ctx.now, from, *summary) {
@@ -974,7 +975,7 @@ impl Node {
                 .on_trimmed(ctx, logs, &self.members, &missing.replica_ids);
         }
         for worker in missing.feeds {
-            self.events.fetch_feed(ctx, worker, from);
+            self.feeds.fetch_feed(ctx, worker, from);
         }
 
         if end.has_more {
@@ -1055,7 +1056,7 @@ impl Node {
             feeds,
             bulk_sent: self.ctx.bulk_sent.get(&to).copied().unwrap_or(0),
             bulk_received,
-            reads_events: self.events.can_read_any(),
+            reads_events: self.feeds.can_read_any(),
             is_leaving: self.workers.has_left,
             zone: self.config.zone.as_ref().map(ZoneName::to_string),
             // The upgrade test builds a future wire version, which has this extra field.
@@ -1227,15 +1228,15 @@ impl Node {
     /// Records the round-trip time and the peer's time from an exchange.
     fn record_peer_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
         let now = self.ctx.now;
-        let Some(rtt_us) = round_trip_us(now, exchange) else {
+        let Some(rtt) = round_trip(now, exchange) else {
             return;
         };
         if let Some(peer) = self.members.peers.get_mut(&from) {
-            peer.rtt_us = Some(rtt_us);
+            peer.rtt = Some(rtt);
         }
 
         // Taking the median for every exchange would be quadratic in the mesh size, so drift waits for maintenance.
-        let has_other_time = self.clock.record(now, from, exchange.clock, rtt_us);
+        let has_other_time = self.clock.record(now, from, exchange.clock, rtt);
         if has_other_time {
             self.follow_mesh_time();
         }
@@ -1332,7 +1333,7 @@ fn next_feed_rows(
     sent: &mut SentVersionVector,
     peer: ReplicaId,
     now: MonoTime,
-    size_factor: u64,
+    size_factor: u32,
 ) -> (Vec<FeedRow>, u64) {
     if now < sent.all_feeds_due_at {
         let (rows, version) = vector.subscribed_feeds_since(sent.subscribed_feeds, FEEDS_PER_FRAME);
@@ -1348,11 +1349,11 @@ fn next_feed_rows(
         // Stagger the first interval by peer, so that later rounds do not all come due together.
         let is_first_round = sent.all_feeds_due_at == MonoTime::default();
         let periods = if is_first_round {
-            1 + peer.0 as u64 % size_factor
+            1 + (peer.0 as u64 % u64::from(size_factor)) as u32
         } else {
             size_factor
         };
-        sent.all_feeds_due_at = now.plus_ms(periods * ALL_FEEDS_PERIOD_MS);
+        sent.all_feeds_due_at = now + periods * ALL_FEEDS_PERIOD;
         sent.subscribed_feeds = version;
     }
     (rows, version)
@@ -1360,14 +1361,15 @@ fn next_feed_rows(
 
 /// Computes the round-trip time from the timestamp that an exchange echoes, excluding the time that the peer held it.
 /// Returns `None` if there is no plausible echo.
-fn round_trip_us(now: MonoTime, exchange: &Exchange) -> Option<u64> {
+fn round_trip(now: MonoTime, exchange: &Exchange) -> Option<Duration> {
     if exchange.echo_us == 0 {
         return None;
     }
 
-    let since_sent_us = now.us.checked_sub(exchange.echo_us)?;
-    let is_plausible = exchange.held_us <= since_sent_us.saturating_add(ECHO_DRIFT_US);
-    is_plausible.then(|| since_sent_us.saturating_sub(exchange.held_us))
+    let since_sent = Duration::from_micros(now.us.checked_sub(exchange.echo_us)?);
+    let held = Duration::from_micros(exchange.held_us);
+    let is_plausible = held <= since_sent + ECHO_DRIFT;
+    is_plausible.then(|| since_sent.saturating_sub(held))
 }
 
 /// Makes a peer's cluster name safe to display, by removing control characters and truncating it.

@@ -11,15 +11,15 @@ use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, is_name};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::events::feed::{FeedReport, Role};
 use crate::input::{Load, RoutingStats};
 use crate::limits::{SEQ_MAX, SUMMARY_FEEDS, SUMMARY_PEERS_MAX, SUMMARY_WORKERS};
-use crate::observe::mesh_event::MeshEvent;
-use crate::observe::seeds::SeedRecord;
-use crate::observe::status::PeerStatus;
+use crate::mesh_event::MeshEvent;
 use crate::phase::Phase;
+use crate::reports::seeds::SeedRecord;
+use crate::reports::status::PeerStatus;
+use crate::subscriber::{FeedReport, Role};
 
-pub use crate::observe::reported::{Aged, Reported, Row};
+pub use crate::reports::reported::{Aged, Reported, Row};
 
 /// Inclusive upper bounds of the replication delay histogram, in milliseconds. A final bucket counts longer delays.
 pub const DELAY_BOUNDS_MS: [u64; 20] = [

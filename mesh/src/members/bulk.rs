@@ -4,8 +4,10 @@
 //! busy link a single frame can take many seconds. Exchanges overtake it, and report how many bulk frames their sender
 //! has queued and received. As long as they show that a reply is on its way, the request does not time out.
 
-use crate::input::MonoTime;
-use crate::limits::BULK_FRAME_MS_MAX;
+use std::time::Duration;
+
+use crate::limits::BULK_FRAME_TIME_MAX;
+use crate::time::MonoTime;
 use crate::wire::Exchange;
 
 /// The progress of bulk data on one link.
@@ -45,11 +47,11 @@ impl BulkProgress {
     /// Returns whether other traffic leaves no bandwidth for bulk data, so that further requests would only queue up.
     pub(crate) fn is_starved(&self, now: MonoTime) -> bool {
         self.in_transit_since
-            .is_some_and(|since| now.since_ms(since) >= BULK_FRAME_MS_MAX)
+            .is_some_and(|since| now.since(since) >= BULK_FRAME_TIME_MAX)
     }
 
-    /// Returns for how many milliseconds there has been no sign of the reply to a request from `requested_at`.
-    pub(crate) fn stalled_ms(&self, now: MonoTime, requested_at: MonoTime) -> u64 {
-        now.since_ms(requested_at.max(self.progress_at))
+    /// Returns for how long there has been no sign of the reply to a request from `requested_at`.
+    pub(crate) fn stalled_for(&self, now: MonoTime, requested_at: MonoTime) -> Duration {
+        now.since(requested_at.max(self.progress_at))
     }
 }

@@ -8,24 +8,28 @@
 //!
 //! A *donor* is a peer that supplies state in an anti-entropy repair session.
 
+mod bulk;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
-use crate::bulk::BulkProgress;
+use self::bulk::BulkProgress;
 use crate::context::Context;
-use crate::input::MonoTime;
 use crate::limits::{
-    EXCHANGE_MS, EXCHANGE_PEERS, GROUP_PEERS, HEARTBEAT_MS, MESH_FULL_MS, RETRY_MS, STUCK_MS,
+    EXCHANGE_PEERS, EXCHANGE_PERIOD, GROUP_PEERS, HEARTBEAT_PERIOD, MESH_FULL_TTL, RETRY_TIMEOUT,
+    STUCK_AFTER,
 };
-use crate::observe::status::LinkQuality;
 use crate::phase::Phase;
+use crate::reports::status::LinkQuality;
+use crate::time::{MonoTime, millis};
 
 /// Minimum number of round trips to wait before retrying a request.
-const RETRY_ROUND_TRIPS: u64 = 2;
+const RETRY_ROUND_TRIPS: u32 = 2;
 /// Minimum number of round trips to wait before treating a repair session or state transfer as stalled.
-const STALL_ROUND_TRIPS: u64 = 8;
+const STALL_ROUND_TRIPS: u32 = 8;
 
 /// A linked peer.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +45,7 @@ pub(crate) struct Peer {
     /// The failure detector's latest verdict, if it has given one.
     pub(crate) is_reported_up: Option<bool>,
     pub(crate) last_exchange: Option<LastExchange>,
-    pub(crate) rtt_us: Option<u64>,
+    pub(crate) rtt: Option<Duration>,
     pub(crate) quality: Option<LinkQuality>,
     /// When the peer became eligible to own KV event feeds, or `None` if it is not eligible.
     pub(crate) eligible_since: Option<MonoTime>,
@@ -114,7 +118,7 @@ impl Peer {
     }
 
     /// Records the local digest and the peer's digest while they differ, or `None` otherwise. Returns whether the same
-    /// pair has persisted for [`STUCK_MS`].
+    /// pair has persisted for [`STUCK_AFTER`].
     pub(crate) fn track_divergence(&mut self, digests: Option<[Digest; 2]>, now: MonoTime) -> bool {
         if self.divergence.map(|divergence| divergence.digests) != digests {
             self.divergence = digests.map(|digests| Divergence {
@@ -124,21 +128,23 @@ impl Peer {
         }
 
         self.divergence
-            .is_some_and(|divergence| now.since_ms(divergence.unchanged_since) >= STUCK_MS)
+            .is_some_and(|divergence| now.since(divergence.unchanged_since) >= STUCK_AFTER)
     }
 
     /// Returns how long to wait for a reply from this peer before retrying.
-    pub(crate) fn retry_timeout_ms(&self) -> u64 {
-        RETRY_MS.max(self.round_trips_ms(RETRY_ROUND_TRIPS))
+    pub(crate) fn retry_timeout(&self) -> Duration {
+        RETRY_TIMEOUT.max(self.round_trips(RETRY_ROUND_TRIPS))
     }
 
-    /// Returns how long a session or transfer with this peer may stall: `base_ms`, or longer on a slow link.
-    pub(crate) fn stall_timeout_ms(&self, base_ms: u64) -> u64 {
-        base_ms.max(self.round_trips_ms(STALL_ROUND_TRIPS))
+    /// Returns how long a session or transfer with this peer may stall: `base`, or longer on a slow link.
+    pub(crate) fn stall_timeout(&self, base: Duration) -> Duration {
+        base.max(self.round_trips(STALL_ROUND_TRIPS))
     }
 
-    fn round_trips_ms(&self, count: u64) -> u64 {
-        self.rtt_us.unwrap_or(0) * count / 1_000
+    /// Returns the time for `count` round trips, rounded down to milliseconds like every timeout.
+    fn round_trips(&self, count: u32) -> Duration {
+        let total = self.rtt.unwrap_or_default() * count;
+        Duration::from_millis(millis(total))
     }
 }
 
@@ -184,8 +190,8 @@ impl Members {
 
     /// Returns the mesh size in units of [`GROUP_PEERS`], at least 1. Traffic that grows quadratically with the mesh
     /// size is slowed down by this factor.
-    pub(crate) fn size_factor(&self) -> u64 {
-        self.peers.len().div_ceil(GROUP_PEERS).max(1) as u64
+    pub(crate) fn size_factor(&self) -> u32 {
+        self.peers.len().div_ceil(GROUP_PEERS).max(1) as u32
     }
 
     pub(crate) fn get(&self, replica_id: ReplicaId) -> Option<&Peer> {
@@ -272,12 +278,12 @@ impl Members {
     }
 
     /// Returns a retry timeout that is long enough for the slowest peer.
-    pub(crate) fn retry_timeout_ms(&self) -> u64 {
+    pub(crate) fn retry_timeout(&self) -> Duration {
         self.peers
             .values()
-            .map(Peer::retry_timeout_ms)
+            .map(Peer::retry_timeout)
             .max()
-            .unwrap_or(RETRY_MS)
+            .unwrap_or(RETRY_TIMEOUT)
     }
 
     /// Returns whether bulk data from this node has yet to reach `peer`, as far as the peer has reported.
@@ -295,14 +301,15 @@ impl Members {
     /// Returns whether this gateway was recently refused because the mesh is full.
     pub(crate) fn is_mesh_full(&self, now: MonoTime) -> bool {
         self.mesh_full_refusal
-            .is_some_and(|(peer, at)| now.since_ms(at) < MESH_FULL_MS && !self.is_accepted(peer))
+            .is_some_and(|(peer, at)| now.since(at) < MESH_FULL_TTL && !self.is_accepted(peer))
     }
 
     /// Returns the exchange period to use while the replica is changing. Larger meshes use a longer period, because
     /// both the number and the size of exchanges grow with the mesh.
-    fn exchange_period_ms(&self) -> u64 {
+    fn exchange_period(&self) -> Duration {
         let factor = self.peers.len().div_ceil(EXCHANGE_PEERS) as u64;
-        EXCHANGE_MS * factor.clamp(1, HEARTBEAT_MS / EXCHANGE_MS)
+        let factor_max = millis(HEARTBEAT_PERIOD) / millis(EXCHANGE_PERIOD);
+        EXCHANGE_PERIOD * factor.clamp(1, factor_max) as u32
     }
 
     /// Schedules an immediate exchange with every peer that is still joining.
@@ -315,10 +322,10 @@ impl Members {
     /// Brings forward the exchanges that were waiting for an idle heartbeat, spreading them randomly over the next
     /// period.
     pub(crate) fn resume_exchanges(&mut self, ctx: &mut Context) {
-        let period_ms = self.exchange_period_ms();
-        for peer in self.select(|peer| peer.next_exchange_at > ctx.now.plus_ms(period_ms)) {
-            let delay_ms = 1 + ctx.random() % period_ms;
-            self.schedule_exchange(peer, ctx.now.plus_ms(delay_ms));
+        let period = self.exchange_period();
+        for peer in self.select(|peer| peer.next_exchange_at > ctx.now + period) {
+            let delay = Duration::from_millis(1 + ctx.random() % millis(period));
+            self.schedule_exchange(peer, ctx.now + delay);
         }
     }
 
@@ -342,7 +349,7 @@ impl Members {
         for peer in &due {
             let next_at = match heartbeat {
                 Some(heartbeat) if !self.is_delivering_bulk(ctx, *peer) => heartbeat,
-                _ => ctx.jittered_deadline(self.exchange_period_ms()),
+                _ => ctx.jittered_deadline(self.exchange_period()),
             };
             self.schedule_exchange(*peer, next_at);
         }

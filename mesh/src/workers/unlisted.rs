@@ -7,10 +7,9 @@
 //! - The replica is crowded, and the worker is among those that have been unlisted longest.
 //!
 //! A gateway that restarts forgets the departures that it saw, so a restart can only prevent a removal.
-//!
-//! Calls to `mutant::is_active` enable deliberate bugs for mutation testing. They are always false in production.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::mutant;
@@ -20,11 +19,12 @@ use covey_crdt::timestamp::Timestamp;
 use covey_crdt::worker::WorkerRecord;
 
 use crate::context::Context;
-use crate::input::{MonoTime, counted_restarts};
-use crate::limits::{EXPIRY_PERIOD_MS, UNLISTED_MS, WORKERS_KEPT};
-use crate::load::Loads;
+use crate::input::counted_restarts;
+use crate::limits::{EXPIRY_PERIOD, UNLISTED_GRACE, WORKERS_KEPT};
 use crate::log::Logs;
-use crate::observe::mesh_event::MeshEvent;
+use crate::mesh_event::MeshEvent;
+use crate::soft_state::loads::Loads;
+use crate::time::{MonoTime, millis};
 use crate::workers::{Workers, publish_labels};
 
 /// What this gateway knows about the workers that it does not list.
@@ -81,7 +81,7 @@ impl Unlisted {
         });
     }
 
-    /// Removes the departed workers that nobody has listed for [`UNLISTED_MS`].
+    /// Removes the departed workers that nobody has listed for [`UNLISTED_GRACE`].
     ///
     /// Every gateway that saw a departure does this, so that it does not depend on any one of them staying up.
     pub(crate) fn remove_departed(
@@ -92,7 +92,8 @@ impl Unlisted {
         workers: &mut Workers,
     ) {
         // Gateways wait for different times, so that the first removal usually makes the others unnecessary.
-        let grace_ms = UNLISTED_MS + ctx.replica_id.0 as u64 % EXPIRY_PERIOD_MS;
+        let stagger = Duration::from_millis(ctx.replica_id.0 as u64 % millis(EXPIRY_PERIOD));
+        let grace = UNLISTED_GRACE + stagger;
 
         self.departures.retain(|worker, departure| {
             let record = logs.replica.record(worker);
@@ -109,7 +110,7 @@ impl Unlisted {
                 return true;
             }
 
-            if ctx.now.since_ms(departure.last_listed_at) >= grace_ms {
+            if ctx.now.since(departure.last_listed_at) >= grace {
                 remove(ctx, logs, workers, worker);
                 return false;
             }
@@ -121,14 +122,14 @@ impl Unlisted {
     }
 
     /// Bounds the memory of all unlisted workers, including those whose departure nobody saw (I9). Expires their feeds
-    /// after `ttl_ms` without a new op, and removes the oldest workers if the replica has more than [`WORKERS_KEPT`].
+    /// after `ttl` without a new op, and removes the oldest workers if the replica has more than [`WORKERS_KEPT`].
     pub(crate) fn collect(
         &mut self,
         ctx: &mut Context,
         logs: &mut Logs,
         loads: &Loads,
         workers: &mut Workers,
-        ttl_ms: u64,
+        ttl: Duration,
     ) {
         let mut previous = std::mem::take(&mut self.absences);
         for worker in loads.unlisted(&logs.replica) {
@@ -150,12 +151,12 @@ impl Unlisted {
         // The wait gives service discovery and newly linked peers time to report their lists.
         let mut candidates = Vec::new();
         for (worker, absence) in &self.absences {
-            if ctx.now.since_ms(absence.since) < UNLISTED_MS {
+            if ctx.now.since(absence.since) < UNLISTED_GRACE {
                 continue;
             }
 
             candidates.push((absence.since, worker));
-            if ctx.now.since_ms(absence.feed_moved_at) >= ttl_ms {
+            if ctx.now.since(absence.feed_moved_at) >= ttl {
                 expire_feed(ctx, logs, worker);
             }
         }

@@ -12,6 +12,7 @@
 //! the sender.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::codec::{decode_feed, encode_stored};
@@ -20,23 +21,23 @@ use covey_crdt::lattice::Merged;
 use covey_crdt::table::Set;
 use serde_bytes::ByteBuf;
 
-use super::feed::FeedHealth;
-use super::{Agreement, Events};
+use super::{Agreement, Feeds};
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::MonoTime;
-use crate::limits::{TRANSFER_BYTES_MAX, TRANSFER_CHUNK_BYTES, TRANSFER_TIMEOUT_MS, TRANSFERS_MAX};
+use crate::limits::{TRANSFER_BYTES_MAX, TRANSFER_CHUNK_BYTES, TRANSFER_TIMEOUT, TRANSFERS_MAX};
 use crate::log::Logs;
 use crate::members::Members;
-use crate::observe::mesh_event::MeshEvent;
+use crate::mesh_event::MeshEvent;
 use crate::output::{FeedCommand, Output};
 use crate::repair::ByteBudget;
+use crate::subscriber::FeedHealth;
+use crate::time::MonoTime;
 use crate::wire::{Message, TransferChunk, TransferRequest};
 
 /// Each kind of transfer gets half of the concurrency limit.
 const FETCHES_PER_KIND_MAX: usize = TRANSFERS_MAX / 2;
-/// How long an export is kept without a request, in milliseconds.
-const EXPORT_TTL_MS: u64 = 2 * TRANSFER_TIMEOUT_MS;
+/// How long an export is kept without a request.
+const EXPORT_TTL: Duration = TRANSFER_TIMEOUT.saturating_mul(2);
 
 /// The kind of state that a transfer carries. The discriminant is the wire encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -125,8 +126,7 @@ impl Fetch {
         let Some(sender) = members.get(self.from) else {
             return true;
         };
-        sender.bulk.stalled_ms(now, self.progress_at)
-            >= sender.stall_timeout_ms(TRANSFER_TIMEOUT_MS)
+        sender.bulk.stalled_for(now, self.progress_at) >= sender.stall_timeout(TRANSFER_TIMEOUT)
     }
 }
 
@@ -225,7 +225,7 @@ impl Fetches {
     }
 }
 
-impl Events {
+impl Feeds {
     /// Returns whether a fetch of the worker's feed is active or queued.
     pub(crate) fn is_fetching(&self, worker: &WorkerId) -> bool {
         self.fetches.contains_feed(worker)
@@ -306,7 +306,7 @@ impl Events {
             .iter_mut()
             .filter(|(_, export)| export.has_chunk_ready())
             .min_by_key(|(_, export)| export.last_request_at)
-            && budget.wait_ms(ctx.now, bytes_per_s) == 0
+            && budget.wait(ctx.now, bytes_per_s).is_zero()
             && let Some(snapshot) = &export.snapshot
             && let Some(offset) = export.requested_offset.take()
         {
@@ -403,7 +403,7 @@ impl Events {
         match key.kind {
             TransferKind::Subscriber => {
                 // The received state replaces the local subscriber's, which ends any divergence from the feed.
-                if let Some(feed) = self.feeds.get_mut(&worker) {
+                if let Some(feed) = self.by_worker.get_mut(&worker) {
                     feed.agreement = Agreement::Consistent;
                 }
                 let state = Some(Bytes::from(fetch.received));
@@ -457,7 +457,7 @@ impl Events {
                 export.last_request_at = ctx.now;
             }
 
-            let has_expired = ctx.now.since_ms(export.last_request_at) >= EXPORT_TTL_MS;
+            let has_expired = ctx.now.since(export.last_request_at) >= EXPORT_TTL;
             if has_expired && let Some(offset) = export.requested_offset {
                 decline(ctx, *receiver, &key.chunk_request(export.id, offset));
             }
@@ -493,7 +493,7 @@ pub(crate) fn can_hand_off(health: FeedHealth) -> bool {
 /// Creates an export for peer `to`.
 ///
 /// A feed's snapshot is taken immediately, and is empty if there is no such feed. A subscriber's state lives in the
-/// host, which delivers it later through [`Events::on_export`].
+/// host, which delivers it later through [`Feeds::on_export`].
 fn start_export(ctx: &mut Context, logs: &Logs, to: ReplicaId, key: &StateKey, id: u64) -> Export {
     let snapshot = match key.kind {
         TransferKind::Feed => match logs.replica.export_feed(&key.worker) {

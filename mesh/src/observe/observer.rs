@@ -9,29 +9,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::limits::WORKERS_MAX;
 
 use crate::class::Class;
 use crate::context::Context;
-use crate::input::{MonoTime, RoutingStats};
+use crate::input::RoutingStats;
 use crate::limits::{
-    FEED_ROW_TTL_MS, MAINTENANCE_MS, SEQ_MAX, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX,
-    SUMMARY_FEEDS, SUMMARY_MS, SUMMARY_WORKERS,
+    FEED_ROW_TTL, MAINTENANCE_PERIOD, SEQ_MAX, STORED_BATCHES_MAX, SUMMARY_BATCHES_MAX,
+    SUMMARY_FEEDS, SUMMARY_PERIOD, SUMMARY_WORKERS,
 };
-use crate::load::Loads;
 use crate::log::Logs;
 use crate::observe::directory::Directory;
 use crate::observe::rows::Rows;
-use crate::observe::summary::{FeedSummary, Summary, WorkerSummary};
+use crate::reports::summary::{FeedSummary, Summary, WorkerSummary};
+use crate::soft_state::loads::Loads;
+use crate::time::MonoTime;
 use crate::wire::Message;
 
 /// A worker row expires after this many rounds without an update, because the peer must have removed the worker.
-const ROW_TTL_ROUNDS: u64 = 2;
+const ROW_TTL_ROUNDS: u32 = 2;
 /// Worker rows are sent for this many rounds after a change. By then, peers have every current row and have expired the
 /// others.
-const RESEND_ROUNDS: u64 = ROW_TTL_ROUNDS + 1;
+const RESEND_ROUNDS: u32 = ROW_TTL_ROUNDS + 1;
 
 /// A peer's latest summary, with the worker and feed rows accumulated from its recent summaries.
 #[derive(Clone, Debug)]
@@ -76,13 +78,13 @@ impl Received {
     fn take_worker_rows(&mut self, now: MonoTime, summary: &mut Summary) {
         // A peer omits its workers while they are unchanged, so the stored rows have not aged.
         if summary.workers.is_empty() && summary.replica.workers > 0 {
-            self.workers.postpone(now.since_ms(self.at));
+            self.workers.postpone(now.since(self.at));
         }
 
         // Measure age as of the previous summary, so that rows do not all expire the moment an unreachable peer
         // returns.
         self.workers
-            .expire(self.at, ROW_TTL_ROUNDS * round_ms(summary));
+            .expire(self.at, ROW_TTL_ROUNDS * round_time(summary));
 
         // One round of rows supersedes all older ones.
         let rows_per_round = (summary.replica.workers as usize).min(WORKERS_MAX) + SUMMARY_WORKERS;
@@ -98,7 +100,7 @@ impl Received {
         if is_complete_list {
             self.feeds.clear();
         } else {
-            self.feeds.expire(now, FEED_ROW_TTL_MS);
+            self.feeds.expire(now, FEED_ROW_TTL);
         }
         self.feeds.push(now, rows, WORKERS_MAX + SUMMARY_FEEDS);
     }
@@ -131,11 +133,11 @@ pub(crate) struct Observer {
 
 impl Observer {
     /// Returns whether a summary is due. `size_factor` is proportional to the number of peers.
-    pub(crate) fn is_due(&self, now: MonoTime, size_factor: u64) -> bool {
+    pub(crate) fn is_due(&self, now: MonoTime, size_factor: u32) -> bool {
         // A larger mesh has both more changes and more recipients, so the batching delay grows quadratically.
-        let batching_ms = MAINTENANCE_MS * size_factor * size_factor;
+        let batching_delay = MAINTENANCE_PERIOD * size_factor * size_factor;
         self.next_summary_at <= now
-            || (self.has_changes && now >= self.last_sent_at.plus_ms(batching_ms))
+            || (self.has_changes && now >= self.last_sent_at + batching_delay)
     }
 
     /// Sends a summary to `peers`, in several frames if there are many feeds, and schedules the next one.
@@ -150,7 +152,7 @@ impl Observer {
         peers: &[ReplicaId],
         heartbeat: Option<MonoTime>,
     ) {
-        self.next_summary_at = heartbeat.unwrap_or_else(|| ctx.jittered_deadline(SUMMARY_MS));
+        self.next_summary_at = heartbeat.unwrap_or_else(|| ctx.jittered_deadline(SUMMARY_PERIOD));
         self.detect_worker_changes(ctx.now, &summary);
         self.omit_sent_routing(&mut summary);
         self.last_sent_at = ctx.now;
@@ -159,7 +161,7 @@ impl Observer {
             return;
         }
 
-        if ctx.now.since_ms(self.workers_changed_at) <= RESEND_ROUNDS * round_ms(&summary) {
+        if ctx.now.since(self.workers_changed_at) <= RESEND_ROUNDS * round_time(&summary) {
             summary.workers = self.next_worker_rows(logs, loads);
         }
 
@@ -214,7 +216,7 @@ impl Observer {
         }
 
         let mut page_count = 1;
-        if now.since_ms(self.all_feeds_sent_at) >= SUMMARY_MS / 2 {
+        if now.since(self.all_feeds_sent_at) >= SUMMARY_PERIOD / 2 {
             page_count = feeds.len().div_ceil(SUMMARY_FEEDS);
             self.all_feeds_sent_at = now;
         }
@@ -305,8 +307,9 @@ fn keep_last<T>(items: &mut Vec<T>, count: usize) {
 }
 
 /// Returns how long a gateway's summaries take to cover all its workers, rounded up with a small margin.
-const fn round_ms(summary: &Summary) -> u64 {
-    SUMMARY_MS * (summary.replica.workers / SUMMARY_WORKERS as u64 + 2)
+fn round_time(summary: &Summary) -> Duration {
+    let summaries = summary.replica.workers / SUMMARY_WORKERS as u64 + 2;
+    SUMMARY_PERIOD * u32::try_from(summaries).unwrap_or(u32::MAX)
 }
 
 /// Builds a worker's summary row from the local replica. Returns `None` if the worker is unknown.
@@ -333,7 +336,7 @@ pub(crate) fn summarize_worker(logs: &Logs, worker: &WorkerId) -> Option<WorkerS
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::summary::ReplicaCounts;
+    use crate::reports::summary::ReplicaCounts;
 
     /// Hazard: after many deployments, the rows of replaced workers fill the memory and leave no space for new ones.
     #[test]

@@ -1,15 +1,17 @@
 //! [`Pace`]: slows down periodic work when nothing is happening, so that an idle mesh uses little CPU.
 //!
 //! An idle node does all its periodic work (exchanges, summaries and maintenance) at a single *heartbeat*. Heartbeats
-//! are aligned to multiples of [`HEARTBEAT_MS`] in mesh time, so that frames from all peers arrive together. This
+//! are aligned to multiples of [`HEARTBEAT_PERIOD`] in mesh time, so that frames from all peers arrive together. This
 //! matters because waking a thread costs more than handling a frame. New ops never wait for a heartbeat.
+
+use std::time::Duration;
 
 use covey_crdt::digest::Digest;
 
 use crate::context::Context;
-use crate::input::MonoTime;
-use crate::limits::{HEARTBEAT_MS, MAINTENANCE_MS, STUCK_MS};
+use crate::limits::{HEARTBEAT_PERIOD, MAINTENANCE_PERIOD, STUCK_AFTER};
 use crate::phase::Phase;
+use crate::time::{MonoTime, millis};
 
 /// The state that a node advertises in exchanges, and whose changes peers must learn about promptly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,14 +37,15 @@ impl Pace {
     /// Schedules the next heartbeat if the previous one has passed.
     pub(crate) fn advance(&mut self, ctx: &Context) {
         if self.heartbeat_at <= ctx.now {
-            self.heartbeat_at = ctx.now.plus_ms(HEARTBEAT_MS - ctx.time.0 % HEARTBEAT_MS);
+            let into_period = Duration::from_millis(ctx.time.0 % millis(HEARTBEAT_PERIOD));
+            self.heartbeat_at = ctx.now + (HEARTBEAT_PERIOD - into_period);
         }
     }
 
     /// Keeps maintenance at its full rate for a while, because an event may have started a timeout.
-    pub(crate) const fn record_activity(&mut self, now: MonoTime) {
+    pub(crate) fn record_activity(&mut self, now: MonoTime) {
         // Timeouts longer than this may fire up to one heartbeat late.
-        self.active_until = now.plus_ms(STUCK_MS);
+        self.active_until = now + STUCK_AFTER;
     }
 
     /// Records the node's state after an input. Returns `true` if a quiet period just ended, in which case exchanges
@@ -56,7 +59,7 @@ impl Pace {
 
         let was_quiet = self.changing_until <= now;
         self.advertised = state;
-        self.changing_until = now.plus_ms(HEARTBEAT_MS);
+        self.changing_until = now + HEARTBEAT_PERIOD;
         self.record_activity(now);
         was_quiet
     }
@@ -72,7 +75,7 @@ impl Pace {
 
     /// Returns the deadline for the next maintenance round.
     pub(crate) fn next_maintenance(&self, now: MonoTime, is_repairing: bool) -> MonoTime {
-        let after_full_period = now.plus_ms(MAINTENANCE_MS);
+        let after_full_period = now + MAINTENANCE_PERIOD;
 
         // A repair session measures its peer's delay by counting maintenance rounds, so they must be evenly spaced.
         if is_repairing {

@@ -1,4 +1,6 @@
-//! Settings for the network driver. These are plain values, so crates that do no I/O can hold them.
+//! [`NetConfig`] and [`StateConfig`]: the settings of the driver in `covey-mesh-net`. The protocol never reads them.
+//!
+//! They are defined here so that the router's configuration can hold them without depending on tokio and quinn.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;

@@ -3,6 +3,8 @@
 //!
 //! See the [crate documentation](crate) for terms such as placement, incarnation and feed.
 
+mod routing_stats;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,9 +13,10 @@ use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::stored::StoredOp;
 
-use crate::events::feed::FeedReport;
+use crate::subscriber::FeedReport;
 
-pub use crate::observe::routing_stats::{Batch, Problem, RoutingStats, sanitize_text};
+pub use self::routing_stats::{Batch, Problem, RoutingStats, sanitize_text};
+pub use crate::time::MonoTime;
 
 /// The first boot ID of an engine that reports no start time. Gateways count the restarts of such an engine, and each one
 /// gives it the next [`counted_boot_id`].
@@ -34,35 +37,6 @@ pub fn counted_restarts(boot_id: &str) -> Option<u64> {
     match boot_id.strip_prefix(UNTRACKED)? {
         "" => Some(0),
         suffix => suffix.strip_prefix('-')?.parse().ok(),
-    }
-}
-
-/// A monotonic instant, measured from the start of the host process. Instants from different hosts are not comparable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MonoTime {
-    /// Microseconds since the process started.
-    pub us: u64,
-}
-
-impl MonoTime {
-    /// Returns the time `ms` milliseconds after the start.
-    #[must_use]
-    pub const fn from_ms(ms: u64) -> Self {
-        Self { us: ms * 1_000 }
-    }
-
-    /// Returns the time `ms` milliseconds later.
-    #[must_use]
-    pub const fn plus_ms(self, ms: u64) -> Self {
-        Self {
-            us: self.us.saturating_add(ms * 1_000),
-        }
-    }
-
-    /// Returns the whole milliseconds since `earlier`, or 0 if `earlier` is later.
-    #[must_use]
-    pub const fn since_ms(self, earlier: Self) -> u64 {
-        self.us.saturating_sub(earlier.us) / 1_000
     }
 }
 
@@ -95,7 +69,7 @@ pub enum Input {
 #[derive(Clone, Debug)]
 pub enum Local {
     /// A worker accepted a prompt or completed a response, so its cache now holds this chain of blocks.
-    Place {
+    Placement {
         /// The worker.
         worker: WorkerId,
         /// The keyspace in which the blocks were hashed.

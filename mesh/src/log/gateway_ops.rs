@@ -1,0 +1,276 @@
+//! Publishes this gateway's ops, and applies those of other gateways in log order.
+//!
+//! A received op is *held* while it follows a gap, has a timestamp in the future (P18), or lacks its block hashes. The
+//! version vector counts only applied ops, so equal vectors imply equal state (I1), and it never moves backwards (I4).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use covey_crdt::codec::{DecodeError, decode_op, encode_op};
+use covey_crdt::id::ReplicaId;
+use covey_crdt::lattice::Merged;
+use covey_crdt::mutant;
+use covey_crdt::op::Op;
+use covey_crdt::replica::ApplyError;
+
+use super::content::decode_chunk;
+use super::entries::Retained;
+use super::{Logs, ReceivedOp};
+use crate::class::Class;
+use crate::context::Context;
+use crate::limits::SEQ_MAX;
+use crate::mesh_event::MeshEvent;
+use crate::output::NewReplicaId;
+use crate::wire::{OpRow, Ops};
+
+impl Logs {
+    /// Appends an op to this gateway's log, applies it, and queues it to be pushed. The op's chain must already be in
+    /// the chain store.
+    pub(crate) fn publish(&mut self, ctx: &mut Context, op: &Op) {
+        if !self.can_publish(ctx) {
+            return;
+        }
+
+        let seq = self.vector.seq(ctx.replica_id) + 1;
+        let bytes = Bytes::from(encode_op(op));
+        let new_blocks = self.count_new_blocks(op);
+        let rows = self.op_rows(op, &bytes, new_blocks);
+        for row in rows.expect("a local op's chain must be stored") {
+            self.push_queue.add_gateway_row(ctx.now, seq, row);
+        }
+
+        let result = self.apply(op);
+        debug_assert!(result.is_ok());
+        self.record_applied(ctx, ctx.replica_id, seq, bytes, new_blocks);
+    }
+
+    /// Applies a gateway op to the replica, without advancing its log.
+    fn apply(&mut self, op: &Op) -> Result<Merged, ApplyError> {
+        let inject_loss =
+            mutant::COMPILED_IN && self.loses_placements && matches!(op, Op::Placement(_));
+        let result = if inject_loss {
+            Ok(Merged::Unchanged)
+        } else {
+            self.replica.apply(op)
+        };
+
+        // An op that records an engine restart also removes that worker's feed.
+        self.sync_feed_positions();
+        result
+    }
+
+    /// Advances the version vector past an op that was just applied, and retains the op for pulls.
+    fn record_applied(
+        &mut self,
+        ctx: &mut Context,
+        writer: ReplicaId,
+        seq: u64,
+        bytes: Bytes,
+        new_blocks: u32,
+    ) {
+        debug_assert!(seq > 0, "sequence numbers start at 1");
+
+        self.vector.advance(writer, seq);
+        self.ops_applied += 1;
+
+        let op = Retained {
+            position: seq,
+            bytes,
+            resets_state: false,
+            new_blocks,
+            applied_at: ctx.now,
+        };
+        self.gateways.retain(&writer, Some(seq - 1), op);
+
+        // A writer's first op adds an entry to the vector, which may now be too large.
+        if seq == 1 {
+            self.prune_vector(ctx);
+        }
+    }
+
+    /// Handles the gateway ops and feed ops in a pushed or pulled frame. Returns an error if the frame is malformed.
+    pub(crate) fn on_ops(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        class: Class,
+        frame: Ops,
+    ) -> Result<(), DecodeError> {
+        let writer = ReplicaId::from(frame.replica_id);
+        let op_count = frame.ops.iter().filter(|row| !row.op.is_empty()).count() as u64;
+        let last_seq = frame.first.saturating_add(op_count).saturating_sub(1);
+        if last_seq > SEQ_MAX || (op_count > 0 && frame.first == 0) {
+            return Err(DecodeError { offset: 0 });
+        }
+
+        // If the peer has more of our ops than we remember writing, this process was restored from a snapshot (R3).
+        if writer == ctx.replica_id && last_seq > self.vector.seq(writer) {
+            ctx.request_replica_id(NewReplicaId::Restored, 0);
+            return Ok(());
+        }
+
+        if class == Class::Push && op_count > 0 {
+            self.pulls.record_push(from, last_seq);
+        }
+
+        // Feed ops go first, because a placement may build on their block hashes.
+        for bytes in frame.feeds {
+            self.on_feed_op(ctx, from, Bytes::from(bytes.into_vec()))?;
+        }
+
+        let mut seq = frame.first;
+        let mut duplicates = 0;
+        for row in frame.ops {
+            if row.op.is_empty() {
+                self.stage_chunks(ctx.now, &row.chunk)?;
+                continue;
+            }
+
+            if self.vector.is_behind(writer, seq) && !self.gateways.is_held(&writer, &seq) {
+                self.apply_or_hold(ctx, from, writer, seq, row)?;
+            } else {
+                duplicates += 1;
+            }
+            seq += 1;
+        }
+        if duplicates > 0 {
+            ctx.record_event(MeshEvent::Duplicate { ops: duplicates });
+        }
+
+        // The new ops may have closed a gap. If we are still behind, the rest can be pulled from the sender.
+        self.apply_held(ctx, writer);
+        if self.vector.is_behind(writer, last_seq) {
+            self.gateways.record_claim(ctx.now, from, &writer, last_seq);
+        }
+        Ok(())
+    }
+
+    /// Decodes a new op from the log of `writer`, and applies it if possible. Otherwise, holds it for later.
+    fn apply_or_hold(
+        &mut self,
+        ctx: &mut Context,
+        from: ReplicaId,
+        writer: ReplicaId,
+        seq: u64,
+        row: OpRow,
+    ) -> Result<(), DecodeError> {
+        let encoded_len = row.bytes();
+        let received = ReceivedOp {
+            op: decode_op(&row.op, writer)?,
+            bytes: Bytes::from(row.op.into_vec()),
+            new_blocks: row.new_blocks,
+            chunk: decode_chunk(&row.chunk)?,
+            sender: from,
+        };
+
+        let is_next = seq == self.vector.seq(writer) + 1;
+        if is_next && self.try_apply(ctx, writer, seq, &received) {
+            return Ok(());
+        }
+
+        let held = Arc::new(received);
+        let dropped = self.gateways.hold(
+            ctx.now,
+            &writer,
+            seq,
+            held,
+            encoded_len,
+            ctx.sizes.held_bytes,
+        );
+        if dropped > 0 {
+            ctx.record_event(MeshEvent::HeldOpsDropped { ops: dropped });
+        }
+        Ok(())
+    }
+
+    /// Applies a gateway log's held ops in order, until reaching a gap or an op that must keep waiting.
+    pub(super) fn apply_held(&mut self, ctx: &mut Context, writer: ReplicaId) {
+        loop {
+            let head = self.vector.seq(writer);
+            let Some((seq, held)) = self.gateways.next_held(&writer, Some(&head)) else {
+                return;
+            };
+            if seq != head + 1 || !self.try_apply(ctx, writer, seq, &held) {
+                return;
+            }
+
+            self.gateways.remove_held(&writer, &seq);
+        }
+    }
+
+    /// Tries to apply the next op in the log of `writer`. Returns `false` if the op has to wait for its time to
+    /// arrive, or for block hashes.
+    fn try_apply(
+        &mut self,
+        ctx: &mut Context,
+        writer: ReplicaId,
+        seq: u64,
+        received: &ReceivedOp,
+    ) -> bool {
+        let timestamp = received.op.timestamp();
+        if ctx.is_future(timestamp) && !mutant::is_active("held-counted") {
+            return false;
+        }
+
+        let pinned_chunk = received.chunk.as_ref().and_then(|chunk| self.store(chunk));
+        let result = self.apply(&received.op);
+        if let Some(chunk_end) = pinned_chunk {
+            self.replica.release(chunk_end);
+        }
+
+        if let Err(ApplyError::Unresolved(tip)) = result {
+            // The op supplies its own last hashes, unless they do not lead to its tip.
+            let missing = match &received.chunk {
+                Some(chunk) if pinned_chunk.is_none() => chunk.base,
+                _ => tip,
+            };
+            self.content
+                .wait_for(writer, missing, timestamp, received.sender);
+            return false;
+        }
+
+        self.content.stop_waiting(writer);
+        self.observe_timestamp(timestamp);
+        ctx.record_event(MeshEvent::Applied {
+            delay_ms: ctx.time.0.saturating_sub(timestamp.hlc.ms()),
+        });
+        self.record_applied(
+            ctx,
+            writer,
+            seq,
+            received.bytes.clone(),
+            received.new_blocks,
+        );
+        true
+    }
+
+    /// Returns whether any log is blocked by an op with a timestamp in the future.
+    pub(crate) fn waits_for_clock(&self, ctx: &Context) -> bool {
+        self.gateways.ids_with_held_ops().into_iter().any(|writer| {
+            let next_seq = self.vector.seq(writer) + 1;
+            let next = self.gateways.held_at(&writer, &next_seq);
+            next.is_some_and(|held| ctx.is_future(held.op.timestamp()))
+        })
+    }
+
+    /// Retries the held ops in all gateway logs, in case time, new content or repair has unblocked them.
+    pub(crate) fn apply_all_held(&mut self, ctx: &mut Context) {
+        for writer in self.gateways.ids_with_held_ops() {
+            self.apply_held(ctx, writer);
+        }
+    }
+
+    /// Advances another gateway's log to `seq` without applying ops, because repair has already merged their effects.
+    pub(crate) fn fast_forward(&mut self, ctx: &mut Context, writer: ReplicaId, seq: u64) {
+        let is_ahead = seq > self.vector.seq(writer) || mutant::is_active("vector-jumps-back");
+        if writer == ctx.replica_id || writer <= self.vector.watermark() || !is_ahead {
+            return;
+        }
+
+        self.gateways.clear_retained(&writer);
+        self.vector.advance(writer, seq);
+        self.gateways.advance(&writer, Some(&seq), ctx.now);
+        self.content.stop_waiting(writer);
+        self.prune_vector(ctx);
+    }
+}
