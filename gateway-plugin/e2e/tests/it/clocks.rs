@@ -103,7 +103,8 @@ fn doctor(gateway: &Process) -> (Option<i32>, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follow_ups_hit_although_a_clock_starts_wrong_and_keeps_stepping() {
-    let (workers, mesh) = (FakeWorker::fleet(&[MODEL; 6]).await, Mesh::new().unwrap());
+    let workers = FakeWorker::fleet(&[MODEL; 6]).await;
+    let mesh = Mesh::new().unwrap();
     let settings = Process::settings("gateway", &urls(&workers));
     let healthy = Process::members(&mesh, 2, &settings).await;
     let clock = WallClock::ahead_by(-2);
@@ -124,7 +125,8 @@ async fn follow_ups_hit_although_a_clock_starts_wrong_and_keeps_stepping() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_that_ran_alone_with_a_wrong_clock_ends_no_grace_period() {
     for offset_s in [-YEAR_S, YEAR_S] {
-        let (workers, mesh) = (FakeWorker::fleet(&[MODEL; 6]).await, Mesh::new().unwrap());
+        let workers = FakeWorker::fleet(&[MODEL; 6]).await;
+        let mesh = Mesh::new().unwrap();
         let settings = Process::settings("gateway", &urls(&workers));
         let healthy = Process::members(&mesh, 2, &settings).await;
         let mut draining = Conversation::start(&healthy[0], "draining").await;

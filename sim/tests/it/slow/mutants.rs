@@ -91,7 +91,8 @@ fn ops_from_the_future_fill_the_memory_only_without_the_limit() {
         let (_, node, _) = world.running().next().expect("gw-0 is running");
         node.held_bytes()
     };
-    let (limited, unlimited) = (held_bytes(), mutant::with("held-ops-unbounded", held_bytes));
+    let limited = held_bytes();
+    let unlimited = mutant::with("held-ops-unbounded", held_bytes);
     assert!(
         limited <= 4_096 && unlimited > 4_096,
         "{limited}, {unlimited}"
