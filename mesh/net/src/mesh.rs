@@ -15,15 +15,16 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
 use tokio::time::timeout;
 
-use crate::addresses::Addresses;
-use crate::metrics::{NetSnapshot, SavedState};
-use crate::on_request::OnDemand;
-use crate::own_address::OwnAddress;
-use crate::queries::{QUERY_TIMEOUT, QueryError};
-use crate::questions::Question;
-use crate::refusals::RefusalCause;
-use crate::secrets::Secrets;
+use crate::authentication::secrets::Secrets;
+use crate::discovery::addresses::Addresses;
+use crate::discovery::own_address::OwnAddress;
+use crate::discovery::refusals::RefusalCause;
+use crate::shared::inspection_queue::{QUERY_TIMEOUT, QueryError};
+use crate::shared::on_demand::OnDemand;
+use crate::shared::peer_rpc::Question;
 use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
+use crate::statistics::saved_state::SavedState;
+use crate::statistics::snapshots::NetSnapshot;
 
 /// Reading a cached status that is older than this triggers a refresh.
 const STATUS_AGE_MS: u64 = 250;
@@ -145,7 +146,7 @@ impl Mesh {
     /// # Errors
     /// [`QueryError`] if too many queries are waiting or the mesh thread does not reply in time.
     pub async fn inspect(&self, query: Query) -> Result<Page, QueryError> {
-        let page = self.shared().queries.submit(query)?;
+        let page = self.shared().inspections.submit(query)?;
         self.shared().wake.notify_one();
         match timeout(QUERY_TIMEOUT, page).await {
             Ok(Ok(page)) => Ok(page),
@@ -155,13 +156,13 @@ impl Mesh {
 
     /// Sends an application-defined question, which must be smaller than 128 KiB, to all connected peers. Returns each
     /// peer's name and response, with `None` for peers that do not respond within a second.
-    pub async fn query_peers(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
-        self.shared().questions.broadcast(question).await
+    pub async fn ask_peers(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
+        self.shared().peer_rpc.broadcast(question).await
     }
 
-    /// Waits for the next question that a peer sends with [`Self::query_peers`].
+    /// Waits for the next question that a peer sends with [`Self::ask_peers`].
     pub async fn question(&self) -> Question {
-        self.shared().questions.next().await
+        self.shared().peer_rpc.next().await
     }
 
     /// Runs `hook` on the mesh thread. Tests use this to inject panics and stalls.
@@ -173,7 +174,7 @@ impl Mesh {
         &self,
         hook: impl FnOnce(&mut Node) + Send + 'static,
     ) -> Result<(), QueryError> {
-        self.shared().queries.submit_hook(Box::new(hook))?;
+        self.shared().inspections.submit_hook(Box::new(hook))?;
         self.shared().wake.notify_one();
         Ok(())
     }

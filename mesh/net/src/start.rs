@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use covey_mesh::settings::split_address;
 
+use crate::authentication::secrets::Secrets;
+use crate::config::start_error::StartError;
 use crate::config::{MeshConfig, NetConfig, StateConfig};
-use crate::membership::{MakeMembership, chitchat};
+use crate::discovery::membership::{MakeMembership, chitchat};
+use crate::discovery::own_address::OwnAddress;
+use crate::driver::watchdog::Watchdog;
+use crate::links::network::NetResources;
 use crate::mesh::Mesh;
-use crate::network::NetResources;
-use crate::own_address::OwnAddress;
+use crate::persistence::state_file::check_dir;
 use crate::platform::{Platform, System, new_replica_id};
-use crate::secrets::Secrets;
 use crate::shared::{Shared, ThreadState};
-use crate::start_error::StartError;
-use crate::state_file::check_dir;
-use crate::transport::canonical;
-use crate::watchdog::Watchdog;
+use crate::transport::quic::canonical;
 
 /// Starts a mesh member and returns immediately. The member connects to its peers in the background.
 ///

@@ -41,10 +41,7 @@ pub(super) async fn query_all_gateways<T: DeserializeOwned>(
     query: PeerQuery,
 ) -> (Vec<T>, Vec<String>) {
     let query = serde_json::to_vec(&query).expect("plain data should serialize to JSON");
-    let (local, peers) = tokio::join!(
-        run_query(gateway, &query),
-        gateway.mesh().query_peers(&query)
-    );
+    let (local, peers) = tokio::join!(run_query(gateway, &query), gateway.mesh().ask_peers(&query));
 
     let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();
     let mut unresponsive_peers = Vec::new();

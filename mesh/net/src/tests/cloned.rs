@@ -7,7 +7,7 @@ use super::network::Paths;
 use super::process::ProcessConfig;
 use super::run;
 use super::world::{World, address, gateway};
-use crate::metrics::LinkFailure;
+use crate::statistics::link_failure::LinkFailure;
 
 const SOON: Duration = Duration::from_secs(10);
 

@@ -20,8 +20,8 @@ use super::rng::SeededRng;
 use super::script::paths;
 use super::world::{World, address, gateway};
 use super::{now, run};
-use crate::links::Links;
-use crate::network::Network;
+use crate::links::link_table::LinkTable;
+use crate::links::network::Network;
 
 const STEP: Duration = Duration::from_millis(10);
 /// Class, number of the connection, number of the frame.
@@ -30,7 +30,7 @@ const HEADER_BYTES: usize = 1 + 8 + 8;
 /// A gateway without a node, and its record of frames.
 struct Endpoint {
     network: Network,
-    links: Links,
+    links: LinkTable,
     /// Number of connections with each peer.
     connections: BTreeMap<ReplicaId, u64>,
     outgoing: BTreeMap<ReplicaId, Outgoing>,
@@ -58,7 +58,7 @@ impl Endpoint {
             setup.state.replica_id(),
         )
         .expect("the network starts");
-        let links = Links::new(Arc::clone(&network.context));
+        let links = LinkTable::new(Arc::clone(&network.context));
         Self {
             network,
             links,

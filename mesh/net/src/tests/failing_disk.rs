@@ -12,7 +12,7 @@ use super::platform::VirtualPlatform;
 use super::rng::SeededRng;
 use super::{now, run};
 use crate::StateConfig;
-use crate::saver::Saver;
+use crate::persistence::saver::Saver;
 use crate::shared::{Shared, ThreadState};
 
 fn lone_gateway() -> (Arc<Shared>, Node) {

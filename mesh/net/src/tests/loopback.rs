@@ -13,13 +13,15 @@ use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, Endpoint, SendStream};
 use tokio::time::timeout;
 
-use crate::framing::{Hello, length_prefix};
-use crate::identity::{Identity, SERVER_NAME};
-use crate::metrics::{LinkFailure, NetSnapshot};
+use crate::authentication::identity::{Identity, SERVER_NAME};
+use crate::authentication::tls::{Tls, peer_identity};
+use crate::platform::udp_port::Port;
 use crate::platform::{Platform, System};
-use crate::tls::{Tls, peer_identity};
-use crate::transport::{CloseCode, classify_error, client_config, endpoint};
-use crate::udp_port::Port;
+use crate::statistics::link_failure::LinkFailure;
+use crate::statistics::snapshots::NetSnapshot;
+use crate::transport::close_code::{CloseCode, classify_error};
+use crate::transport::framing::{Hello, length_prefix};
+use crate::transport::quic::{client_config, endpoint};
 use crate::{Mesh, MeshConfig, NetConfig, NoHost, start};
 use crate::{RefusalCause, Secrets, WireVersions};
 

@@ -22,11 +22,11 @@ use super::network::Network;
 use super::now;
 use super::rng::SeededRng;
 use super::socket::{Gates, VirtualPort, VirtualRuntime};
-use crate::framing::{FrameError, read_bounded};
-use crate::membership::{MemberChange, Membership, MembershipConfig};
+use crate::discovery::membership::{MemberChange, Membership, MembershipConfig};
+use crate::platform::udp_port::Port;
 use crate::platform::{Platform, Task};
 use crate::shared::Shared;
-use crate::udp_port::Port;
+use crate::transport::framing::{FrameError, read_bounded};
 
 /// Wall clock of all hosts at the start of a simulation, without their offsets.
 const EPOCH_MS: u64 = 1_800_000_000_000;

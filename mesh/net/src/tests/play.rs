@@ -10,7 +10,7 @@ use super::rng::SeededRng;
 use super::script::{Event, Fault, HEALED, Script};
 use super::socket::Gates;
 use super::world::{World, address, gateway, probe};
-use crate::metrics::LinkFailure;
+use crate::statistics::link_failure::LinkFailure;
 
 /// Limit for convergence after the last fault. QUIC closes the connection with a dead peer after 3 s, the backoff of
 /// the next dial is up to 5 s, and a dirty replica drops its targets after 5 s (P6).

@@ -11,11 +11,11 @@ use super::platform::VirtualPlatform;
 use super::process::SECRET;
 use super::rng::SeededRng;
 use super::world::World;
-use crate::framing::{Hello, length_prefix, read_kind};
-use crate::identity::{Identity, SERVER_NAME};
+use crate::authentication::identity::{Identity, SERVER_NAME};
+use crate::authentication::tls::Tls;
 use crate::platform::Platform;
-use crate::tls::Tls;
-use crate::transport::{client_config, endpoint};
+use crate::transport::framing::{Hello, length_prefix, read_kind};
+use crate::transport::quic::{client_config, endpoint};
 use crate::{Secrets, WireVersions, derive_hash_key};
 
 pub(super) const REPLICA_ID: ReplicaId = ReplicaId(0xbad);

@@ -12,10 +12,10 @@ use super::rogue::Rogue;
 use super::run;
 use super::world::{World, address};
 use crate::Secrets;
-use crate::framing::length_prefix;
-use crate::metrics::LinkFailure;
-use crate::reauthentication::{PROOF_STREAM, channel_binding};
-use crate::transport::classify_error;
+use crate::links::reauthentication::{PROOF_STREAM, channel_binding};
+use crate::statistics::link_failure::LinkFailure;
+use crate::transport::close_code::classify_error;
+use crate::transport::framing::length_prefix;
 
 const NEXT: [u8; 32] = [0xee; 32];
 const SOON: Duration = Duration::from_secs(10);

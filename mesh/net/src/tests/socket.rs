@@ -15,7 +15,7 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, UdpPoller};
 use super::network::{Binding, Network};
 use super::now;
 use crate::platform::Task;
-use crate::udp_port::Port;
+use crate::platform::udp_port::Port;
 
 /// A bound port. Several sockets can be open on it. As with clones of a file descriptor, the first reader gets a
 /// datagram.

@@ -11,9 +11,9 @@ use super::network::Paths;
 use super::rogue::Rogue;
 use super::run;
 use super::world::{World, address};
-use crate::framing::length_prefix;
-use crate::metrics::LinkFailure;
-use crate::transport::classify_error;
+use crate::statistics::link_failure::LinkFailure;
+use crate::transport::close_code::classify_error;
+use crate::transport::framing::length_prefix;
 
 const SOON: Duration = Duration::from_secs(5);
 

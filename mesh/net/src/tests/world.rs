@@ -20,7 +20,7 @@ use super::now;
 use super::platform::{Directory, ReportQuality};
 use super::process::{LossyReplicaIds, Process, ProcessConfig, SECRET, Simulation};
 use crate::derive_hash_key;
-use crate::queue::SendQueue;
+use crate::links::send_queue::SendQueue;
 
 const POLL: Duration = Duration::from_millis(50);
 /// Limit of the three send queues of a link.

@@ -1,0 +1,67 @@
+//! [`LinkFailure`]: the reasons by which failed connections are counted, logged and retried.
+
+/// Why a connection attempt failed or a link closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum LinkFailure {
+    /// The name does not resolve.
+    Resolve,
+    /// The listening socket cannot send to the address.
+    Unreachable,
+    /// The peer did not reply in time.
+    TimedOut,
+    /// The peer has a different mesh secret.
+    Secret,
+    /// The peer has a different hash key or an incompatible wire version.
+    Mismatch,
+    /// The address is this gateway's own.
+    OwnAddress,
+    /// Another connection with the same peer was kept.
+    Duplicate,
+    /// The peer closed the connection because it is shutting down, is restarting, gave up or refused this gateway.
+    Closed,
+    /// The peer violated the protocol.
+    Protocol,
+    /// A send queue was full.
+    Overloaded,
+    /// Another running process uses the same replica ID, so one of them must take a new ID (P16).
+    ReplicaIdTaken,
+    /// The address of a former peer now belongs to another gateway, possibly of another mesh.
+    AddressReused,
+}
+
+impl LinkFailure {
+    /// All reasons.
+    pub const ALL: [Self; 12] = [
+        Self::Resolve,
+        Self::Unreachable,
+        Self::TimedOut,
+        Self::Secret,
+        Self::Mismatch,
+        Self::OwnAddress,
+        Self::Duplicate,
+        Self::Closed,
+        Self::Protocol,
+        Self::Overloaded,
+        Self::ReplicaIdTaken,
+        Self::AddressReused,
+    ];
+
+    /// Returns the name used in metrics and logs.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Resolve => "resolve",
+            Self::Unreachable => "unreachable",
+            Self::TimedOut => "timed_out",
+            Self::Secret => "secret",
+            Self::Mismatch => "mismatch",
+            Self::OwnAddress => "own_address",
+            Self::Duplicate => "duplicate",
+            Self::Closed => "closed",
+            Self::Protocol => "protocol",
+            Self::Overloaded => "overloaded",
+            Self::ReplicaIdTaken => "replica_id_taken",
+            Self::AddressReused => "address_reused",
+        }
+    }
+}
