@@ -3,7 +3,9 @@
 //!
 //! See the [crate documentation](crate) for terms such as placement, incarnation and feed.
 
+use std::ops::Add;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::hash::BlockHash;
@@ -63,6 +65,24 @@ impl MonoTime {
     #[must_use]
     pub const fn since_ms(self, earlier: Self) -> u64 {
         self.us.saturating_sub(earlier.us) / 1_000
+    }
+
+    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later.
+    #[must_use]
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_micros(self.us.saturating_sub(earlier.us))
+    }
+}
+
+impl Add<Duration> for MonoTime {
+    type Output = Self;
+
+    /// Saturates, so that a very long delay means never.
+    fn add(self, delay: Duration) -> Self {
+        let delay_us = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+        Self {
+            us: self.us.saturating_add(delay_us),
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::{GatewayName, ReplicaId};
-use covey_mesh::input::{Local, MonoTime};
+use covey_mesh::input::Local;
 use covey_mesh::inspection::{Page, Query};
 use covey_mesh::node::Node;
 use covey_mesh::status::Status;
@@ -27,9 +27,9 @@ use crate::statistics::saved_state::SavedState;
 use crate::statistics::snapshots::NetSnapshot;
 
 /// Reading a cached status that is older than this triggers a refresh.
-const STATUS_AGE_MS: u64 = 250;
+const STATUS_AGE_MAX: Duration = Duration::from_millis(250);
 /// The mesh-wide view costs more to build than the status, so it is cached for longer.
-const VIEW_AGE_MS: u64 = 1_000;
+const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Stops the mesh when the last handle is dropped.
@@ -95,14 +95,14 @@ impl Mesh {
     /// Returns the cached status, and triggers a background refresh if it is more than 250 ms old.
     #[must_use]
     pub fn status(&self) -> Arc<Status> {
-        self.cached(STATUS_AGE_MS, |thread| &thread.status)
+        self.cached(STATUS_AGE_MAX, |thread| &thread.status)
     }
 
     /// Returns the cached view of the whole mesh, and triggers a background refresh if it is more than 1 s old. The
     /// view is empty until the first refresh completes.
     #[must_use]
     pub fn view(&self) -> Arc<MeshView> {
-        self.cached(VIEW_AGE_MS, |thread| &thread.view)
+        self.cached(VIEW_AGE_MAX, |thread| &thread.view)
     }
 
     /// Waits for an up-to-date status. Falls back to the cached status after [`QUERY_TIMEOUT`].
@@ -127,15 +127,12 @@ impl Mesh {
     }
 
     /// Returns a cached value immediately, and asks the mesh thread to rebuild it if it is stale.
-    fn cached<T>(&self, age_ms_max: u64, field: impl Fn(&ThreadState) -> &OnDemand<T>) -> Arc<T> {
+    fn cached<T>(&self, age_max: Duration, field: impl Fn(&ThreadState) -> &OnDemand<T>) -> Arc<T> {
         let shared = self.shared();
         let thread = shared.current.load();
         let value = field(&thread);
 
-        let oldest = MonoTime {
-            us: shared.platform.mono().us.saturating_sub(age_ms_max * 1_000),
-        };
-        if value.is_older_than(oldest) && value.request() {
+        if value.is_stale(age_max, shared.platform.mono()) && value.request() {
             shared.wake.notify_one();
         }
         value.last()

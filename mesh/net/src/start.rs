@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::settings::split_address;
 
 use crate::authentication::secrets::Secrets;
@@ -37,7 +38,7 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
     };
 
     let initial_state = ThreadState::new(
-        new_replica_id(&*platform, 0),
+        new_replica_id(&*platform, WallMs(0)),
         config.node.name.as_str(),
         platform.mono(),
     );

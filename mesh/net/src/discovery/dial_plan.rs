@@ -29,38 +29,38 @@ use crate::discovery::addresses::{AddressProblem, Addresses, PeerAddress};
 use crate::statistics::link_failure::LinkFailure;
 use crate::transport::quic::HANDSHAKE_TIMEOUT;
 
-const BACKOFF_MS_MIN: u64 = 1_000;
-pub(crate) const BACKOFF_MS_MAX: u64 = 5_000;
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Delay before the first dial to a new address.
-const FIRST_DIAL_MS: u64 = 60;
+const FIRST_DIAL_DELAY: Duration = Duration::from_millis(60);
 /// Delay before the first redial after a stable link is lost.
-const FIRST_REDIAL_MS: u64 = 100;
+const FIRST_REDIAL_DELAY: Duration = Duration::from_millis(100);
 /// A link counts as stable once it has been up for this long.
-const STABLE_LINK_MS: u64 = 5_000;
+const STABLE_LINK_AGE: Duration = Duration::from_secs(5);
 /// How long quick redials continue after a stable link is lost. Replicas must agree within two seconds after a
 /// partition heals, and only a dial can detect that it has. After this period, the normal backoff applies.
-const QUICK_REDIAL_WINDOW_MS: u64 = 300_000;
+const QUICK_REDIAL_WINDOW: Duration = Duration::from_secs(300);
 /// Delay between quick redials. A dial takes a few packets, so an unreachable peer costs the others about 7 kB/s each.
-const QUICK_REDIAL_MS: u64 = 500;
+const QUICK_REDIAL_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for the first reply to a quick redial. QUIC retransmits with exponential backoff, so a longer attempt would
 /// spend most of its time sending nothing.
 const QUICK_REDIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Backoff for an address that led to no new gateway, while this one already has peers.
-const REDUNDANT_BACKOFF_MS: u64 = 30_000;
+const REDUNDANT_BACKOFF: Duration = Duration::from_secs(30);
 /// How long to keep dialling a member after its link was lost, or after it was reported as down.
-const DOWN_MEMBER_TTL_MS: u64 = 900_000;
+const DOWN_MEMBER_TTL: Duration = Duration::from_secs(900);
 /// How long to keep dialling a newly discovered member that is never confirmed as live.
-const DISCOVERED_MEMBER_TTL_MS: u64 = 60_000;
+const DISCOVERED_MEMBER_TTL: Duration = Duration::from_secs(60);
 /// How long an address that a seed lists may stay silent. A restart must fit into this time, and so must the removal
 /// of a stopped gateway from DNS, whose answers are often cached for 30 s.
-const SEED_GRACE_MS: u64 = 60_000;
+const SEED_GRACE: Duration = Duration::from_secs(60);
 /// Enough targets for the largest mesh, plus the stale addresses from several rolling updates.
 const TARGETS_MAX: usize = 6 * GATEWAYS_MAX;
 /// The limit on concurrent dials. It is high enough that stale addresses do not delay dials to live members.
 const DIALS_MAX: usize = 2 * GATEWAYS_MAX;
 /// A dial that completes within this time after a link came up may have crossed with the peer's dial. Such a dial is
 /// allowed to finish, so that both sides choose between the same two connections.
-pub(crate) const CONCURRENT_DIAL_MS: u64 = 1_000;
+pub(crate) const CONCURRENT_DIAL_WINDOW: Duration = Duration::from_secs(1);
 
 /// Actions that are due.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -107,7 +107,7 @@ pub(crate) enum LinkEnd {
 struct Seed {
     text: String,
     next_at: MonoTime,
-    backoff_ms: u64,
+    backoff: Duration,
     is_resolving: bool,
     /// The latest successful lookup.
     lookup: Option<Lookup>,
@@ -125,7 +125,7 @@ struct Target {
     /// The name of the last connected gateway that advertised this address.
     owner: Option<GatewayName>,
     next_at: MonoTime,
-    backoff_ms: u64,
+    backoff: Duration,
     /// When a stable link to this address was last lost.
     lost_at: Option<MonoTime>,
     /// Why the last dial failed. A new link clears this.
@@ -140,7 +140,7 @@ struct Target {
 impl Target {
     fn is_in_quick_redial(&self, now: MonoTime) -> bool {
         self.lost_at
-            .is_some_and(|at| now.since_ms(at) < QUICK_REDIAL_WINDOW_MS)
+            .is_some_and(|at| now.since(at) < QUICK_REDIAL_WINDOW)
     }
 
     /// Returns whether the latest lookup of some seed returned this address. A name often stops resolving when its last
@@ -201,7 +201,7 @@ impl DialPlan {
         let seeds = seeds.iter().map(|text| Seed {
             text: text.clone(),
             next_at: MonoTime::default(),
-            backoff_ms: BACKOFF_MS_MIN,
+            backoff: BACKOFF_MIN,
             is_resolving: false,
             lookup: None,
             failing_since: None,
@@ -282,14 +282,14 @@ impl DialPlan {
     /// Records the result of a seed's DNS lookup and schedules the next one. After a failed lookup, the previous
     /// addresses are kept.
     pub(crate) fn on_resolved(&mut self, index: usize, lookup: Lookup, now: MonoTime) {
-        let wait_ms = self.jittered(self.seeds[index].backoff_ms);
+        let wait = self.jittered(self.seeds[index].backoff);
         let seed = &mut self.seeds[index];
         seed.is_resolving = false;
-        seed.next_at = now.plus_ms(wait_ms);
-        seed.backoff_ms = next_backoff(seed.backoff_ms);
+        seed.next_at = now + wait;
+        seed.backoff = next_backoff(seed.backoff);
         if lookup.own.is_empty() && lookup.others.is_empty() {
             // A name that has been deleted must not make the mesh expect its last gateway forever.
-            if now.since_ms(*seed.failing_since.get_or_insert(now)) >= DOWN_MEMBER_TTL_MS {
+            if now.since(*seed.failing_since.get_or_insert(now)) >= DOWN_MEMBER_TTL {
                 seed.lookup = None;
             }
             return;
@@ -335,7 +335,7 @@ impl DialPlan {
             .targets
             .get(&address)
             .and_then(|target| target.refused_incoming_at);
-        self.is_seed(address) || attempt_at.is_some_and(|at| now.since_ms(at) < 2 * BACKOFF_MS_MAX)
+        self.is_seed(address) || attempt_at.is_some_and(|at| now.since(at) < 2 * BACKOFF_MAX)
     }
 
     /// Returns whether to connect to the gateway that has answered a dial to `address`.
@@ -382,7 +382,7 @@ impl DialPlan {
             link: None,
             is_live: false,
             is_gone: false,
-            expires_at: now.plus_ms(DISCOVERED_MEMBER_TTL_MS),
+            expires_at: now + DISCOVERED_MEMBER_TTL,
         });
         member.address = address;
 
@@ -402,7 +402,7 @@ impl DialPlan {
     pub(crate) fn on_member_down(&mut self, replica_id: ReplicaId, now: MonoTime) {
         if let Some(member) = self.members.get_mut(&replica_id) {
             member.is_live = false;
-            member.expires_at = now.plus_ms(DOWN_MEMBER_TTL_MS);
+            member.expires_at = now + DOWN_MEMBER_TTL;
         }
     }
 
@@ -417,12 +417,12 @@ impl DialPlan {
                 return None;
             }
             // Jitter keeps gateways that start together from dialling each other simultaneously.
-            let next_at = now.plus_ms(self.jittered(FIRST_DIAL_MS));
+            let next_at = now + self.jittered(FIRST_DIAL_DELAY);
             let target = Target {
                 seeds: BTreeSet::new(),
                 replica_id: None,
                 next_at,
-                backoff_ms: BACKOFF_MS_MIN,
+                backoff: BACKOFF_MIN,
                 lost_at: None,
                 failure: None,
                 silent_since: now,
@@ -453,14 +453,14 @@ impl DialPlan {
             result,
             Err(LinkFailure::OwnAddress | LinkFailure::Duplicate)
         ) && self.members.values().any(|member| member.link.is_some());
-        let backoff_ms = if is_quick {
-            QUICK_REDIAL_MS
+        let backoff = if is_quick {
+            QUICK_REDIAL_DELAY
         } else if is_redundant && target.owner.is_none() {
-            REDUNDANT_BACKOFF_MS
+            REDUNDANT_BACKOFF
         } else {
-            target.backoff_ms
+            target.backoff
         };
-        let wait_ms = self.jittered(backoff_ms);
+        let wait = self.jittered(backoff);
 
         let Some(target) = self.targets.get_mut(&address) else {
             return;
@@ -471,9 +471,9 @@ impl DialPlan {
             target.silent_since = now;
         }
         target.replica_id = replica_id.or(target.replica_id);
-        target.next_at = now.plus_ms(wait_ms);
+        target.next_at = now + wait;
         if !is_quick {
-            target.backoff_ms = next_backoff(target.backoff_ms);
+            target.backoff = next_backoff(target.backoff);
         }
     }
 
@@ -488,7 +488,7 @@ impl DialPlan {
 
         target.refused_incoming_at = Some(now);
         if target.failure != Some(LinkFailure::Secret) {
-            target.next_at = target.next_at.min(now.plus_ms(FIRST_REDIAL_MS));
+            target.next_at = target.next_at.min(now + FIRST_REDIAL_DELAY);
         }
     }
 
@@ -511,12 +511,12 @@ impl DialPlan {
             target.owner = Some(link.name);
             target.failure = None;
             // An earlier check could replace the link.
-            target.next_at = now.plus_ms(CONCURRENT_DIAL_MS);
+            target.next_at = now + CONCURRENT_DIAL_WINDOW;
         }
 
         // Learn promptly whether DNS lists the peer, because its removal from DNS means nothing otherwise.
         if !self.is_seed(link.advertised) {
-            self.resolve_again(now.plus_ms(FIRST_REDIAL_MS));
+            self.resolve_again(now + FIRST_REDIAL_DELAY);
         }
     }
 
@@ -529,9 +529,9 @@ impl DialPlan {
         let Some(link) = member.link.take() else {
             return;
         };
-        let was_stable = end == LinkEnd::Lost && now.since_ms(link.since) >= STABLE_LINK_MS;
+        let was_stable = end == LinkEnd::Lost && now.since(link.since) >= STABLE_LINK_AGE;
         if end != LinkEnd::Refused {
-            member.expires_at = now.plus_ms(DOWN_MEMBER_TTL_MS);
+            member.expires_at = now + DOWN_MEMBER_TTL;
         }
 
         // The goodbye also covers the replica IDs that had this address before.
@@ -546,33 +546,33 @@ impl DialPlan {
             target.silent_since = now;
         }
 
-        let short_delay_ms = self.jittered(FIRST_REDIAL_MS);
-        let long_delay_ms = self.jittered(BACKOFF_MS_MAX);
+        let short_delay = self.jittered(FIRST_REDIAL_DELAY);
+        let long_delay = self.jittered(BACKOFF_MAX);
         for target in self.targets.values_mut() {
             if target.replica_id != Some(replica_id) {
                 continue;
             }
             if was_stable {
-                target.backoff_ms = BACKOFF_MS_MIN;
-                target.next_at = now.plus_ms(short_delay_ms);
+                target.backoff = BACKOFF_MIN;
+                target.next_at = now + short_delay;
                 target.lost_at = Some(now);
             } else if end != LinkEnd::Lost {
                 target.lost_at = None;
-                target.backoff_ms = BACKOFF_MS_MAX;
-                target.next_at = now.plus_ms(long_delay_ms);
+                target.backoff = BACKOFF_MAX;
+                target.next_at = now + long_delay;
             }
         }
 
         // The peer may have moved to a new address, or given up its old one.
         if was_stable || end == LinkEnd::Goodbye {
-            self.resolve_again(now.plus_ms(short_delay_ms));
+            self.resolve_again(now + short_delay);
         }
     }
 
     /// Brings the next lookup of every seed forward to `at`.
     fn resolve_again(&mut self, at: MonoTime) {
         for seed in &mut self.seeds {
-            seed.backoff_ms = BACKOFF_MS_MIN;
+            seed.backoff = BACKOFF_MIN;
             seed.next_at = seed.next_at.min(at);
         }
     }
@@ -586,18 +586,20 @@ impl DialPlan {
             .get(&replica_id)
             .and_then(|member| member.link.as_ref());
         link.is_some_and(|link| {
-            link.dialer <= self.own_replica_id || now.since_ms(link.since) >= CONCURRENT_DIAL_MS
+            link.dialer <= self.own_replica_id || now.since(link.since) >= CONCURRENT_DIAL_WINDOW
         })
     }
 
-    /// Returns `ms` with ±25 % of random jitter.
-    fn jittered(&mut self, ms: u64) -> u64 {
+    /// Returns `delay` with ±25 % of random jitter.
+    fn jittered(&mut self, delay: Duration) -> Duration {
         // A linear congruential generator with Knuth's MMIX constants. Its high bits are the most random.
         self.jitter = self
             .jitter
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        ms * 3 / 4 + (self.jitter >> 33) % (ms / 2 + 1)
+
+        let ms = delay.as_millis() as u64;
+        Duration::from_millis(ms * 3 / 4 + (self.jitter >> 33) % (ms / 2 + 1))
     }
 }
 
@@ -688,7 +690,7 @@ impl DialPlan {
         }
     }
 
-    /// Returns the listed addresses that have been silent for [`SEED_GRACE_MS`].
+    /// Returns the listed addresses that have been silent for [`SEED_GRACE`].
     ///
     /// A goodbye is no excuse. The gateway may have returned where it cannot be reached, and if it is the only seed, it
     /// knows of no peer to dial or to miss.
@@ -702,7 +704,7 @@ impl DialPlan {
 
         let overdue = self.targets.iter().filter(|(address, target)| {
             target.failure == Some(LinkFailure::TimedOut)
-                && now.since_ms(target.silent_since) >= SEED_GRACE_MS
+                && now.since(target.silent_since) >= SEED_GRACE
                 && target.is_listed(&self.seeds)
                 && !in_use.contains(address)
         });
@@ -745,8 +747,8 @@ const fn is_unreachable(failure: LinkFailure) -> bool {
 }
 
 /// Multiplies the backoff by 1.6, up to the maximum.
-fn next_backoff(backoff_ms: u64) -> u64 {
-    (backoff_ms * 8 / 5).min(BACKOFF_MS_MAX)
+fn next_backoff(backoff: Duration) -> Duration {
+    (backoff * 8 / 5).min(BACKOFF_MAX)
 }
 
 #[cfg(test)]

@@ -5,19 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use covey_mesh::input::MonoTime;
 use parking_lot::Mutex;
 
 use crate::authentication::wire_versions::WireVersions;
-use crate::discovery::dial_plan::BACKOFF_MS_MAX;
+use crate::discovery::dial_plan::BACKOFF_MAX;
 use crate::statistics::link_failure::LinkFailure;
 use crate::statistics::snapshots::LinkSnapshot;
 
 /// How long a refusal is remembered: the maximum dial backoff with jitter, plus time for a handshake.
-const REFUSAL_TTL_MS: u64 = BACKOFF_MS_MAX * 5 / 4 + 2_500;
+const REFUSAL_TTL: Duration = Duration::from_millis(BACKOFF_MAX.as_millis() as u64 * 5 / 4 + 2_500);
 /// A connection counts as accepted at this age. A peer from another cluster is only refused after it has connected.
-const ACCEPTED_AFTER_MS: u64 = 1_000;
+const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 const REFUSALS_MAX: usize = 128;
 
 /// Why two gateways refuse to connect.
@@ -61,7 +62,7 @@ pub(crate) struct Refusals(Mutex<BTreeMap<SocketAddr, (MonoTime, RefusalCause)>>
 impl Refusals {
     pub(crate) fn record(&self, address: SocketAddr, cause: RefusalCause, now: MonoTime) {
         let mut refusals = self.0.lock();
-        refusals.retain(|_, (at, _)| now.since_ms(*at) < REFUSAL_TTL_MS);
+        refusals.retain(|_, (at, _)| now.since(*at) < REFUSAL_TTL);
         if refusals.len() < REFUSALS_MAX || refusals.contains_key(&address) {
             refusals.insert(address, (now, cause));
         }
@@ -75,11 +76,11 @@ impl Refusals {
     ) -> Vec<(SocketAddr, RefusalCause)> {
         let mut refusals = self.0.lock();
         refusals.retain(|address, (refused_at, _)| {
-            let age_ms = now.since_ms(*refused_at);
-            let has_reconnected = links.iter().any(|link| {
-                link.address == *address && (ACCEPTED_AFTER_MS..age_ms).contains(&link.up_ms)
-            });
-            age_ms < REFUSAL_TTL_MS && !has_reconnected
+            let age = now.since(*refused_at);
+            let has_reconnected = links
+                .iter()
+                .any(|link| link.address == *address && (ACCEPTED_AFTER..age).contains(&link.age));
+            age < REFUSAL_TTL && !has_reconnected
         });
 
         refusals
@@ -104,24 +105,35 @@ mod tests {
     #[test]
     fn a_refusal_lasts_until_the_next_dial_and_ends_with_an_accepted_link() {
         let refusals = Refusals::default();
-        let link = |up_ms| LinkSnapshot {
+        let link = |age| LinkSnapshot {
             name: "two".to_owned(),
             replica_id: String::new(),
             address: address(1),
-            rtt_us: 0,
+            rtt: Duration::ZERO,
             packets_lost: 0,
             congestion_window_bytes: 0,
             queued_bytes: 0,
-            up_ms,
+            age,
         };
         let count = |links: &[LinkSnapshot], ms| refusals.current(links, at(ms)).len();
         refusals.record(address(1), RefusalCause::Secret, at(0));
-        assert_eq!(count(&[link(60_000)], 2_000), 1, "an earlier process");
-        assert_eq!(count(&[link(5)], 3_000), 1, "it can still be refused");
-        assert_eq!(count(&[], BACKOFF_MS_MAX * 5 / 4 + 1_000), 1);
-        assert_eq!(count(&[], REFUSAL_TTL_MS), 0);
+        assert_eq!(
+            count(&[link(Duration::from_secs(60))], 2_000),
+            1,
+            "an earlier process"
+        );
+        assert_eq!(
+            count(&[link(Duration::from_millis(5))], 3_000),
+            1,
+            "it can still be refused"
+        );
+        assert_eq!(
+            count(&[], BACKOFF_MAX.as_millis() as u64 * 5 / 4 + 1_000),
+            1
+        );
+        assert_eq!(count(&[], REFUSAL_TTL.as_millis() as u64), 0);
         refusals.record(address(1), RefusalCause::Secret, at(10_000));
-        assert_eq!(count(&[link(ACCEPTED_AFTER_MS)], 12_000), 0);
+        assert_eq!(count(&[link(ACCEPTED_AFTER)], 12_000), 0);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::mesh_event::MeshEvent;
@@ -41,20 +42,20 @@ use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
 use crate::transport::close_code::CloseCode;
 
 /// Interval between rounds of link and certificate maintenance.
-const TICK_MS: u64 = 250;
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between turns while the node is idle. Routers ignore the index after a second without a turn.
-const IDLE_TURN_MS: u64 = 500;
+const IDLE_TURN_INTERVAL: Duration = Duration::from_millis(500);
 /// Work limits per turn, which keep timers and the heartbeat on schedule.
 const COMMANDS_PER_TURN: usize = 512;
 const EVENTS_PER_TURN: usize = 128;
 /// Commands are batched for this long. A busy gateway submits thousands per second, and waking the thread for each one
 /// would be too expensive.
-const COMMAND_BATCH_MS: u64 = 2;
+const COMMAND_BATCH_WINDOW: Duration = Duration::from_millis(2);
 
 /// The minimum interval between attempts to open the network.
-const REOPEN_MS: u64 = 1_000;
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a graceful shutdown waits for queued frames to be delivered.
-const FLUSH_MS: u64 = 1_000;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many successive threads may load the same state file. If they all fail, the file may be the cause.
 const RESTORES_MAX: u64 = 3;
 const FLUSH_POLL: Duration = Duration::from_millis(2);
@@ -73,7 +74,7 @@ pub(crate) enum End {
     /// The gateway continues with a new replica ID, and keeps its replica and its host.
     NewReplicaId {
         /// The new replica ID must have a start time later than this Unix time.
-        after_ms: u64,
+        after: WallMs,
     },
 }
 
@@ -251,8 +252,8 @@ impl<'a> Driver<'a> {
 
             if let Some(end) = self.end.take() {
                 self.close_network(end).await;
-                if let End::NewReplicaId { after_ms } = end {
-                    self.adopt_replica_id(after_ms);
+                if let End::NewReplicaId { after } = end {
+                    self.adopt_replica_id(after);
                 }
                 return end;
             }
@@ -281,7 +282,7 @@ impl<'a> Driver<'a> {
             return;
         }
 
-        self.open_at = now.plus_ms(REOPEN_MS);
+        self.open_at = now + REOPEN_INTERVAL;
         match Network::start(
             resources,
             &self.setup.shared,
@@ -354,10 +355,9 @@ impl<'a> Driver<'a> {
         ];
 
         // Wake often enough that the watchdog does not mistake an idle thread for a stalled one.
-        let heartbeat_ms = (self.setup.config.stall_after / 4)
-            .as_millis()
-            .clamp(1, IDLE_TURN_MS.into());
-        let heartbeat_at = self.now().plus_ms(heartbeat_ms as u64);
+        let heartbeat_interval =
+            (self.setup.config.stall_after / 4).clamp(Duration::from_millis(1), IDLE_TURN_INTERVAL);
+        let heartbeat_at = self.now() + heartbeat_interval;
         timers
             .into_iter()
             .flatten()
@@ -373,7 +373,7 @@ impl<'a> Driver<'a> {
 
         if end == End::Stopped {
             links.close_queues();
-            let flush_deadline = self.now().plus_ms(FLUSH_MS);
+            let flush_deadline = self.now() + FLUSH_TIMEOUT;
             while is_graceful() && !links.are_drained() && self.now() < flush_deadline {
                 tokio::time::sleep(FLUSH_POLL).await;
                 self.setup.state.heartbeat(self.now());
@@ -393,9 +393,9 @@ impl<'a> Driver<'a> {
     }
 
     /// Switches to a new replica ID, keeping the replica and the host.
-    fn adopt_replica_id(&mut self, after_ms: u64) {
+    fn adopt_replica_id(&mut self, after: WallMs) {
         let platform = &*self.setup.shared.platform;
-        let replica_id = new_replica_id(platform, after_ms);
+        let replica_id = new_replica_id(platform, after);
         self.node
             .adopt_replica_id(replica_id, platform.mono(), platform.wall());
         self.host.replica_id_changed(replica_id);
@@ -454,7 +454,7 @@ impl<'a> Driver<'a> {
             };
             self.handle(Input::Local(local));
         }
-        self.commands_at = self.now().plus_ms(COMMAND_BATCH_MS);
+        self.commands_at = self.now() + COMMAND_BATCH_WINDOW;
     }
 
     /// Handles a batch of events from the connection tasks.
@@ -542,7 +542,9 @@ impl<'a> Driver<'a> {
             Output::NewReplicaId { reason, after_ms } => {
                 self.setup.shared.counters.new_replica_ids.add(1);
                 info!(replica_id = %self.node.replica_id(), reason = reason.name(), "switching to a new replica ID");
-                self.end = Some(End::NewReplicaId { after_ms });
+                self.end = Some(End::NewReplicaId {
+                    after: WallMs(after_ms),
+                });
             }
         }
     }
@@ -590,7 +592,7 @@ impl<'a> Driver<'a> {
         if now < self.tick_at && !has_new_secrets {
             return;
         }
-        self.tick_at = now.plus_ms(TICK_MS);
+        self.tick_at = now + TICK_INTERVAL;
 
         if !self.is_replaced() {
             let directory = Arc::new(self.node.directory().clone());
@@ -624,7 +626,7 @@ impl<'a> Driver<'a> {
                 "the network failed; continuing with a new replica ID"
             );
             self.end = Some(End::NewReplicaId {
-                after_ms: self.node.replica_id().started_ms(),
+                after: WallMs(self.node.replica_id().started_ms()),
             });
         }
         self.handle_link_inputs();
@@ -649,8 +651,7 @@ impl<'a> Driver<'a> {
 
         let wait = self.host.publish();
         let now = self.now();
-        self.publish_at =
-            wait.map(|wait| now.plus_ms(u64::try_from(wait.as_millis()).unwrap_or(TICK_MS)));
+        self.publish_at = wait.map(|wait| now + wait);
 
         self.publish_basic_status();
         let shared = &self.setup.shared;

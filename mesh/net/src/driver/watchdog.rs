@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle, Thread};
 use std::time::Duration;
 
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::MonoTime;
 use tracing::{error, warn};
 
@@ -22,14 +23,14 @@ use crate::links::network::NetResources;
 use crate::platform::new_replica_id;
 use crate::shared::{Shared, Stop, ThreadState};
 
-const BACKOFF_MS_MIN: u64 = 50;
-const BACKOFF_MS_MAX: u64 = 5_000;
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The restart backoff is reset once a thread has run for this long.
-const STABLE_MS: u64 = 10_000;
+const STABLE_THREAD_AGE: Duration = Duration::from_secs(10);
 /// The limit on abandoned threads. Once it is reached, no replacement starts until one of them exits.
 const STALLED_MAX: usize = 4;
 /// How long an immediate stop waits for an unresponsive mesh thread.
-const STOP_WAIT_MS: u64 = 400;
+const STOP_WAIT: Duration = Duration::from_millis(400);
 
 /// Supervises the mesh thread.
 pub(crate) struct Watchdog {
@@ -85,7 +86,7 @@ impl Watchdog {
     fn watch(self) {
         let mut running = self.start_thread(self.shared.current.load_full());
         let mut stalled_threads: Vec<MeshThread> = Vec::new();
-        let mut backoff_ms = BACKOFF_MS_MIN;
+        let mut backoff = BACKOFF_MIN;
         let mut start_at = MonoTime::default();
         let mut stop_by = None;
         let mut was_woken = false;
@@ -95,7 +96,7 @@ impl Watchdog {
             let pause = self.next_pause(running.as_ref(), was_woken);
             thread::park_timeout(pause);
             let now = self.shared.platform.mono();
-            let slept = Duration::from_micros(now.us.saturating_sub(parked_at.us));
+            let slept = now.since(parked_at);
             was_woken = slept < pause;
             if let Some(run) = &mut running {
                 run.record_sleep(pause, slept, now);
@@ -105,16 +106,16 @@ impl Watchdog {
             if let Some(ended) = running.take_if(|mesh_thread| {
                 mesh_thread.thread.is_finished() || mesh_thread.silence >= self.config.stall_after
             }) {
-                if now.since_ms(ended.since) >= STABLE_MS {
-                    backoff_ms = BACKOFF_MS_MIN;
+                if now.since(ended.since) >= STABLE_THREAD_AGE {
+                    backoff = BACKOFF_MIN;
                 }
                 self.replace(ended, &mut stalled_threads);
-                start_at = now.plus_ms(backoff_ms);
-                backoff_ms = (backoff_ms * 2).min(BACKOFF_MS_MAX);
+                start_at = now + backoff;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
 
             if self.shared.stop() == Stop::Now {
-                let stop_by = *stop_by.get_or_insert(now.plus_ms(STOP_WAIT_MS));
+                let stop_by = *stop_by.get_or_insert(now + STOP_WAIT);
                 if now >= stop_by
                     && let Some(mesh_thread) = running.take()
                 {
@@ -132,7 +133,7 @@ impl Watchdog {
 
             if running.is_none() && now >= start_at && stalled_threads.len() < STALLED_MAX {
                 running = self.start_next_thread();
-                start_at = now.plus_ms(backoff_ms);
+                start_at = now + backoff;
             }
         }
     }
@@ -155,9 +156,9 @@ impl Watchdog {
     /// Starts a replacement thread under a newer replica ID, and points readers at its state.
     fn start_next_thread(&self) -> Option<Running> {
         let platform = &*self.shared.platform;
-        let after_ms = self.shared.current.load().replica_id().started_ms();
+        let after = WallMs(self.shared.current.load().replica_id().started_ms());
         let state = ThreadState::new(
-            new_replica_id(platform, after_ms),
+            new_replica_id(platform, after),
             self.config.node.name.as_str(),
             platform.mono(),
         );

@@ -26,8 +26,10 @@ use crate::transport::quic::{
 };
 
 /// Bounds on how long the dialling task sleeps while the plan is unchanged.
-const PLAN_MS_MIN: u64 = 50;
-const PLAN_MS_MAX: u64 = 10_000;
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Added to each sleep, so that the task never wakes just before an action is due.
+const PAUSE_MARGIN: Duration = Duration::from_millis(1);
 /// Guards against a resolver that hangs. With its default settings, glibc spends 5 s on each dead name server, and does
 /// so again for each search domain.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -52,11 +54,10 @@ pub(crate) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
             ));
         }
 
-        let next_ms = context
-            .plan()
-            .next_due()
-            .map_or(PLAN_MS_MAX, |at| at.since_ms(context.now()) + 1);
-        let pause = Duration::from_millis(next_ms.clamp(PLAN_MS_MIN, PLAN_MS_MAX));
+        let next_due = context.plan().next_due();
+        let pause = next_due
+            .map_or(PAUSE_MAX, |at| at.since(context.now()) + PAUSE_MARGIN)
+            .clamp(PAUSE_MIN, PAUSE_MAX);
         let _ = timeout(pause, context.plan_changed.notified()).await;
     }
 }

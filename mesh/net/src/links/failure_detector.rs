@@ -3,13 +3,16 @@
 //! Even idle peers send regular heartbeats, so the detector needs no messages of its own.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
 use covey_mesh::input::MonoTime;
 use covey_mesh::status::LAST_SEEN_MS_MAX;
 
+/// A peer is suspected once it has been silent for this long.
+const SILENCE_LIMIT: Duration = Duration::from_millis(LAST_SEEN_MS_MAX + 1);
 /// Time allowed for reading frames that are already in the socket buffer, before a peer is suspected.
-const GRACE_MS: u64 = 50;
+const GRACE: Duration = Duration::from_millis(50);
 
 /// Tracks which peers are live.
 #[derive(Debug, Default)]
@@ -24,7 +27,7 @@ pub(crate) struct FailureDetector {
 impl FailureDetector {
     /// Records a frame from a peer. Returns `true` if the peer was new or suspected until now.
     pub(crate) fn on_frame(&mut self, from: ReplicaId, now: MonoTime) -> bool {
-        let deadline = now.plus_ms(LAST_SEEN_MS_MAX + 1 - GRACE_MS);
+        let deadline = now + (SILENCE_LIMIT - GRACE);
         self.check_at.get_or_insert(deadline);
         self.deadlines.insert(from, deadline).is_none()
     }
@@ -50,14 +53,14 @@ impl FailureDetector {
         // A peer can look overdue because this thread was paused. Postpone the check once, to read buffered frames.
         if !self.is_postponed && self.deadlines.values().any(|deadline| *deadline <= now) {
             self.is_postponed = true;
-            self.check_at = Some(now.plus_ms(GRACE_MS));
+            self.check_at = Some(now + GRACE);
             return Vec::new();
         }
         self.is_postponed = false;
 
         let suspected = self
             .deadlines
-            .extract_if(.., |_, deadline| deadline.plus_ms(GRACE_MS) <= now)
+            .extract_if(.., |_, deadline| *deadline + GRACE <= now)
             .map(|(peer, _)| peer)
             .collect();
         self.check_at = self

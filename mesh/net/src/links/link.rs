@@ -15,7 +15,7 @@ use quinn::Connection;
 use tokio::task::AbortHandle;
 
 use crate::authentication::identity::Identity;
-use crate::discovery::dial_plan::CONCURRENT_DIAL_MS;
+use crate::discovery::dial_plan::CONCURRENT_DIAL_WINDOW;
 use crate::links::loss_meter::{LossMeter, PacketCounts};
 use crate::links::send_queue::SendQueue;
 use crate::statistics::snapshots::LinkSnapshot;
@@ -23,8 +23,10 @@ use crate::transport::close_code::CloseCode;
 use crate::transport::quic::{HANDSHAKE_TIMEOUT, canonical};
 
 /// Once a link is this old, a second connection from the peer cannot be explained by simultaneous dials.
-pub(crate) const SETTLED_MS: u64 = 4_000;
-const _: () = assert!(SETTLED_MS >= CONCURRENT_DIAL_MS + HANDSHAKE_TIMEOUT.as_millis() as u64);
+pub(crate) const SETTLED_AGE: Duration = Duration::from_secs(4);
+const _: () = assert!(
+    SETTLED_AGE.as_millis() >= CONCURRENT_DIAL_WINDOW.as_millis() + HANDSHAKE_TIMEOUT.as_millis()
+);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 const FLUSH_POLL: Duration = Duration::from_millis(5);
 
@@ -158,14 +160,14 @@ impl Link {
             name: self.peer.name.to_string(),
             replica_id: self.peer.replica_id.to_string(),
             address: self.remote(),
-            rtt_us: u64::try_from(path.rtt.as_micros()).unwrap_or(u64::MAX),
+            rtt: path.rtt,
             packets_lost: path.lost_packets,
             congestion_window_bytes: path.cwnd,
             queued_bytes: Class::ALL
                 .iter()
                 .map(|class| self.queues.get(*class).bytes() as u64)
                 .sum(),
-            up_ms: now.since_ms(self.since),
+            age: now.since(self.since),
         }
     }
 }
@@ -181,7 +183,7 @@ struct Origin {
 /// Chooses between two connections to `peer`. After simultaneous dials, the connection opened by the smaller replica ID
 /// wins. If the same side opened both, the later dial wins.
 fn compare(peer: ReplicaId, new: Origin, existing: Origin) -> Preferred {
-    if new.dialer == peer && new.since.since_ms(existing.since) >= SETTLED_MS {
+    if new.dialer == peer && new.since.since(existing.since) >= SETTLED_AGE {
         return Preferred::Undecided;
     }
 
@@ -201,6 +203,7 @@ fn compare(peer: ReplicaId, new: Origin, existing: Origin) -> Preferred {
 mod tests {
     use super::*;
 
+    const SETTLED_MS: u64 = SETTLED_AGE.as_millis() as u64;
     const SMALL: ReplicaId = ReplicaId(1);
     const LARGE: ReplicaId = ReplicaId(2);
 

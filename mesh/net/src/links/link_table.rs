@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
@@ -30,7 +31,7 @@ use crate::transport::close_code::CloseCode;
 /// The hard limit on links. It exceeds [`PEERS_MAX`] so that the node sees surplus peers and can report them.
 const LINKS_MAX: usize = PEERS_MAX + 44;
 /// How long an [`Undecided`] connection waits for the peer to acknowledge a probe on the existing link.
-const DECISION_MS: u64 = 400;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The current links, and the inputs that they have produced for the node.
 pub(crate) struct LinkTable {
@@ -160,7 +161,7 @@ impl LinkTable {
                     link,
                     accept_sender,
                     received: existing.received(),
-                    until: self.context.now().plus_ms(DECISION_MS),
+                    until: self.context.now() + PROBE_TIMEOUT,
                 };
                 self.inputs
                     .push_back(Input::Link(LinkInput::Probe(replica_id)));
@@ -313,7 +314,8 @@ impl LinkTable {
         let snapshots: Vec<LinkSnapshot> =
             self.links.values().map(|link| link.snapshot(now)).collect();
         for snapshot in &snapshots {
-            self.context.counters().quic_rtt_us.record(snapshot.rtt_us);
+            let rtt_us = snapshot.rtt.as_micros() as u64;
+            self.context.counters().quic_rtt_us.record(rtt_us);
         }
         snapshots
     }

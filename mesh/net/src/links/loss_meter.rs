@@ -3,12 +3,13 @@
 //! An idle link carries fewer than three packets per second, so the sliding window grows until it holds enough packets.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use covey_mesh::input::MonoTime;
 
-const SAMPLE_INTERVAL_MS: u64 = 1_000;
-const WINDOW_MS_MIN: u64 = 10_000;
-const WINDOW_MS_MAX: u64 = 60_000;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const WINDOW_MIN: Duration = Duration::from_secs(10);
+const WINDOW_MAX: Duration = Duration::from_secs(60);
 /// With this many packets, a loss of 5 % has a standard error of one percentage point.
 const WINDOW_PACKETS: u64 = 500;
 /// With fewer packets, the loss is unknown.
@@ -32,15 +33,15 @@ pub(crate) struct LossMeter {
 impl LossMeter {
     /// Records the current counters, and returns how many of 1,000 recently sent packets were lost, if that is known.
     pub(crate) fn update(&mut self, now: PacketCounts) -> Option<u16> {
-        let is_due = |last: &PacketCounts| now.at.since_ms(last.at) >= SAMPLE_INTERVAL_MS;
+        let is_due = |last: &PacketCounts| now.at.since(last.at) >= SAMPLE_INTERVAL;
         if self.samples.back().is_none_or(is_due) {
             self.samples.push_back(now);
         }
 
         let fills_window = |start: &PacketCounts| {
-            let age_ms = now.at.since_ms(start.at);
+            let age = now.at.since(start.at);
             let has_enough_packets = now.sent - start.sent >= WINDOW_PACKETS;
-            age_ms >= WINDOW_MS_MAX || (age_ms >= WINDOW_MS_MIN && has_enough_packets)
+            age >= WINDOW_MAX || (age >= WINDOW_MIN && has_enough_packets)
         };
         while self.samples.get(1).is_some_and(fills_window) {
             self.samples.pop_front();

@@ -27,15 +27,15 @@ use crate::statistics::saved_state::SavedState;
 /// Capacity of the channel between the mesh thread and the I/O thread, in sections.
 const QUEUED_MAX: usize = 4;
 /// The pause between sections of a periodic save, which keeps the mesh thread mostly free for replication.
-const PAUSE_MS: u64 = 5;
+const SECTION_PAUSE: Duration = Duration::from_millis(5);
 /// The shortened save interval after an operator changes a worker.
-const URGENT_MS: u64 = 1_000;
+const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortened save interval after a failure, since the failed save may have contained an operator's change.
-const RETRY_MS: u64 = 5_000;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Loading is abandoned if the disk makes no progress for this long.
-const READ_MS_MAX: u64 = 10_000;
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A save is reported as failed if the disk makes no progress for this long.
-const WRITE_MS_MAX: u64 = 20_000;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the mesh thread checks on the I/O thread while it waits.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -108,17 +108,16 @@ impl Saver {
 
     /// Returns when [`Self::poll`] next has work to do.
     pub(crate) fn next_at(&self) -> MonoTime {
-        let configured_ms =
-            u64::from(u32::try_from(self.config.interval.as_millis()).unwrap_or(u32::MAX));
-        let interval_ms = match self.open {
-            Some(_) => 0,
+        let configured = self.config.interval;
+        let interval = match self.open {
+            Some(_) => Duration::ZERO,
             // All sections are queued, but the writer could still hang. Detect that before the next save is due.
-            None if self.is_writing() => WRITE_MS_MAX.min(configured_ms),
-            None if self.is_urgent => URGENT_MS.min(configured_ms),
-            None if self.shared.saved.load().error.is_some() => RETRY_MS.min(configured_ms),
-            None => configured_ms,
+            None if self.is_writing() => WRITE_TIMEOUT.min(configured),
+            None if self.is_urgent => URGENT_INTERVAL.min(configured),
+            None if self.shared.saved.load().error.is_some() => RETRY_INTERVAL.min(configured),
+            None => configured,
         };
-        self.paused_until.max(self.started_at.plus_ms(interval_ms))
+        self.paused_until.max(self.started_at + interval)
     }
 
     /// Advances the periodic save by at most one section, starting a new save if one is due. Also reports a writer that
@@ -137,7 +136,7 @@ impl Saver {
         let now = self.shared.platform.mono();
         if is_sent || !self.is_writing() {
             self.progress_at = now;
-        } else if now.since_ms(self.progress_at) >= WRITE_MS_MAX {
+        } else if now.since(self.progress_at) >= WRITE_TIMEOUT {
             self.progress_at = now;
             let error = io::Error::other(
                 "the disk, or the gateway that has locked the directory, is not responding",
@@ -145,12 +144,8 @@ impl Saver {
             report(&self.shared, &self.config.dir, Err(error));
         }
 
-        let pause_ms = if is_open {
-            PAUSE_MS
-        } else {
-            POLL.as_millis() as u64
-        };
-        self.paused_until = now.plus_ms(pause_ms);
+        let pause = if is_open { SECTION_PAUSE } else { POLL };
+        self.paused_until = now + pause;
     }
 
     /// Saves the replica as fast as possible for a shutdown. Blocks until the save ends or `should_continue` returns
@@ -314,7 +309,7 @@ pub(crate) fn restore(
     let counts = node.replica().counts();
     match result {
         Ok(bytes) => {
-            let ms = shared.platform.mono().since_ms(start);
+            let ms = shared.platform.mono().since(start).as_millis();
             info!(%file, workers = counts.workers, blocks = counts.blocks, bytes, ms, "the saved replica was merged");
             update_stats(shared, |state| state.bytes = bytes);
         }
@@ -357,7 +352,7 @@ fn merge(
                 merged.map_err(|_| damaged())?;
             }
             Ok(ReaderMessage::End(result)) => return result,
-            Err(RecvTimeoutError::Timeout) if now.since_ms(progress_at) < READ_MS_MAX => continue,
+            Err(RecvTimeoutError::Timeout) if now.since(progress_at) < READ_TIMEOUT => continue,
             Err(_) => return Err(io::Error::other("the disk is not responding")),
         }
         progress_at = platform.mono();

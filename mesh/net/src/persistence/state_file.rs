@@ -9,6 +9,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::node::NodeConfig;
@@ -21,7 +22,7 @@ pub(crate) const NAME: &str = "replica";
 const MAGIC: &[u8] = b"covey replica 2\n";
 /// Older files are ignored. The mesh may have lost its state in the meantime and restarted its worker incarnation
 /// counters, in which case the file's higher counters would override newer data.
-const AGE_MS_MAX: u64 = 24 * 3_600_000;
+const AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The file is synced after this many bytes, because dirty pages count towards a container's memory limit.
 const UNSYNCED_BYTES_MAX: usize = 32 << 20;
 
@@ -45,7 +46,7 @@ impl Header {
 
     /// Checks that the file is recent and belongs to this mesh. `expected` is the header that we would write now.
     fn check(&self, expected: &Self) -> io::Result<()> {
-        let age_ms = expected.saved_ms.saturating_sub(self.saved_ms);
+        let age = Duration::from_millis(expected.saved_ms.saturating_sub(self.saved_ms));
         if self.cluster != expected.cluster {
             Err(invalid(format!(
                 "the file belongs to cluster {:?}",
@@ -53,10 +54,10 @@ impl Header {
             )))
         } else if self.key_id != expected.key_id {
             Err(invalid("the file was written with a different hash key"))
-        } else if age_ms > AGE_MS_MAX {
+        } else if age > AGE_MAX {
             Err(invalid(format!(
                 "the file is {} hours old",
-                age_ms / 3_600_000
+                age.as_secs() / 3_600
             )))
         } else {
             Ok(())
@@ -325,7 +326,7 @@ mod tests {
                 "the file was written with a different hash key",
             ),
             (
-                header("covey", 7, 2 * AGE_MS_MAX),
+                header("covey", 7, 2 * AGE_MAX.as_millis() as u64),
                 "the file is 48 hours old",
             ),
         ] {

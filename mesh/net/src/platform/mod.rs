@@ -53,10 +53,10 @@ pub(crate) fn random<const N: usize>(platform: &dyn Platform) -> [u8; N] {
     bytes
 }
 
-/// Creates a random replica ID. Its start time is the current Unix time, raised if necessary to exceed `after_ms`.
-pub(crate) fn new_replica_id(platform: &dyn Platform, after_ms: u64) -> ReplicaId {
+/// Creates a random replica ID. Its start time is the current Unix time, raised if necessary to exceed `after`.
+pub(crate) fn new_replica_id(platform: &dyn Platform, after: WallMs) -> ReplicaId {
     ReplicaId::new(
-        platform.wall().0.max(after_ms.saturating_add(1)),
+        platform.wall().0.max(after.0.saturating_add(1)),
         u128::from_le_bytes(random(platform)),
     )
 }

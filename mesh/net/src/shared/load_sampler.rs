@@ -5,6 +5,7 @@
 //! after a quiet period triggers a sample immediately.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::time::Duration;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::host::Host;
@@ -12,9 +13,9 @@ use covey_mesh::input::{Load, Local, MonoTime};
 use covey_mesh::load_sample::LoadSample;
 
 /// The minimum interval between samples.
-const ACTIVE_MS: u64 = 10;
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval while nothing changes. Sampling never stops, because callers are not required to signal changes.
-const QUIET_MS: u64 = 1_000;
+const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lets request threads signal a load change. The flag is set while the load is quiet, and the first change clears it.
 #[derive(Debug, Default)]
@@ -65,7 +66,7 @@ impl Schedule {
     fn next(&self, signal: &LoadSignal) -> MonoTime {
         let was_signalled = self.was_quiet && !signal.is_quiet();
         match self.last {
-            Some(last) if was_signalled => self.next.min(last.plus_ms(ACTIVE_MS)),
+            Some(last) if was_signalled => self.next.min(last + ACTIVE_INTERVAL),
             _ => self.next,
         }
     }
@@ -87,7 +88,13 @@ impl Schedule {
         if has_changed {
             signal.set_active();
         }
-        self.next = now.plus_ms(if has_changed { ACTIVE_MS } else { QUIET_MS });
+
+        let interval = if has_changed {
+            ACTIVE_INTERVAL
+        } else {
+            QUIET_INTERVAL
+        };
+        self.next = now + interval;
     }
 }
 

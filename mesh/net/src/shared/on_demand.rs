@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use covey_mesh::input::MonoTime;
@@ -43,8 +44,13 @@ impl<T> OnDemand<T> {
     }
 
     /// Returns whether the last value was built before `time`.
-    pub(crate) fn is_older_than(&self, time: MonoTime) -> bool {
+    fn is_older_than(&self, time: MonoTime) -> bool {
         self.last.load().at.is_none_or(|at| at < time)
+    }
+
+    /// Returns whether the last value is more than `age_max` old.
+    pub(crate) fn is_stale(&self, age_max: Duration, now: MonoTime) -> bool {
+        self.last.load().at.is_none_or(|at| now.since(at) > age_max)
     }
 
     /// Requests a new value. Returns `true` if the mesh thread must be woken, `false` if a request is already waiting.

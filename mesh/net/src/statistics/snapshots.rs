@@ -1,5 +1,7 @@
 //! Point-in-time copies of the driver's statistics. A *link* is an authenticated connection to a peer.
 
+use std::time::Duration;
+
 use covey_mesh::class::Class;
 
 use crate::statistics::link_failure::LinkFailure;
@@ -49,16 +51,16 @@ pub struct LinkSnapshot {
     pub replica_id: String,
     /// The peer's UDP address.
     pub address: std::net::SocketAddr,
-    /// Smoothed round trip time in microseconds.
-    pub rtt_us: u64,
+    /// Smoothed round trip time.
+    pub rtt: Duration,
     /// Packets lost since the connection was established.
     pub packets_lost: u64,
     /// Congestion window in bytes.
     pub congestion_window_bytes: u64,
     /// Bytes in the send queues.
     pub queued_bytes: u64,
-    /// Milliseconds since the connection was established.
-    pub up_ms: u64,
+    /// Time since the connection was established.
+    pub age: Duration,
 }
 
 /// The driver's current links and cumulative counters. The counters survive restarts of the mesh thread.

@@ -70,7 +70,7 @@ fn a_failed_save_is_repeated_before_the_next_interval() {
         let mut saver = Saver::new(config, Arc::clone(&shared));
         let mut next_in_s = || {
             saver.finish(&node, || true);
-            saver.next_at().since_ms(shared.platform.mono()) / 1_000
+            saver.next_at().since(shared.platform.mono()).as_secs()
         };
         assert_eq!(next_in_s(), 5);
         std::fs::remove_dir(dir.path().join("replica.new")).expect("an empty directory");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::mesh_event::{DropReason, MeshEvent};
 use covey_mesh::node::NodeConfig;
 use covey_mesh::output::Output;
@@ -152,7 +153,7 @@ impl Process {
 
         let replica_id = config
             .replica_id
-            .unwrap_or_else(|| new_replica_id(&*platform, 0));
+            .unwrap_or_else(|| new_replica_id(&*platform, WallMs(0)));
         let state = Arc::new(ThreadState::new(replica_id, &config.name, platform.mono()));
         let shared = Arc::new(Shared::new(
             Arc::clone(&platform) as Arc<dyn Platform>,
@@ -220,7 +221,7 @@ impl Process {
             .metrics()
             .links
             .into_iter()
-            .map(|link| (link.name, link.up_ms))
+            .map(|link| (link.name, link.age.as_millis() as u64))
             .collect();
         linked.sort();
         linked
@@ -299,7 +300,7 @@ impl Supervisor {
             stalled.retain(|driver| !driver.0.is_finished());
             sleep(BACKOFF).await;
 
-            let replica_id = new_replica_id(&*self.platform, 0);
+            let replica_id = new_replica_id(&*self.platform, WallMs(0));
             let state = ThreadState::new(
                 replica_id,
                 self.setup.config.node.name.as_str(),

@@ -59,7 +59,9 @@ fn simultaneous_dials_result_in_one_link_per_pair() {
         .collect();
     wait_for("all links have lasted for a second", || {
         let mut links = all.iter().map(|gateway| gateway.mesh.metrics().links);
-        links.all(|links| links.len() == 3 && links.iter().all(|link| link.up_ms > 1_000))
+        links.all(|links| {
+            links.len() == 3 && links.iter().all(|link| link.age > Duration::from_secs(1))
+        })
     });
 }
 

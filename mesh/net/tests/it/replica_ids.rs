@@ -152,7 +152,11 @@ fn a_new_mesh_thread_still_reports_the_peers_that_it_cannot_reach() {
     let a = gateway("a", &[]);
     let b = gateway("b", &[a.address()]);
     wait_for("a lasting link", || {
-        b.mesh.metrics().links.iter().any(|link| link.up_ms > 1_000)
+        b.mesh
+            .metrics()
+            .links
+            .iter()
+            .any(|link| link.age > Duration::from_secs(1))
     });
 
     let _unreachable = a.stall();

@@ -161,7 +161,7 @@ impl Peers<'_> {
             page,
             "covey_mesh_peer_quic_rtt_seconds",
             "Smoothed QUIC round-trip time to the peer",
-            |peer| Some(seconds(self.link(peer)?.rtt_us)),
+            |peer| Some(self.link(peer)?.rtt.as_secs_f64()),
         )?;
         self.gauge(
             page,
@@ -185,7 +185,7 @@ impl Peers<'_> {
             page,
             "covey_mesh_peer_connection_age_seconds",
             "Age of the current connection to the peer",
-            |peer| Some(ms_to_seconds(self.link(peer)?.up_ms)),
+            |peer| Some(self.link(peer)?.age.as_secs_f64()),
         )?;
 
         let lost = self

@@ -285,7 +285,7 @@ fn a_dial_is_completed_only_if_it_can_replace_a_new_link() {
     plan.on_link_up(link(PEER, PEER), at(0));
     assert!(!plan.keeps_link(PEER, at(500)));
     assert!(
-        plan.keeps_link(PEER, at(CONCURRENT_DIAL_MS)),
+        plan.keeps_link(PEER, at(0) + CONCURRENT_DIAL_WINDOW),
         "the dial is not simultaneous"
     );
     plan.on_link_up(link(PEER, ME), at(0));
@@ -309,6 +309,6 @@ fn a_second_address_is_attributed_to_its_gateway_until_its_name_has_long_been_de
     assert_eq!(occupants(&plan), [Occupant::Answered(name("peer"))]);
     assert!(!plan.accepts(address(9), &name("stranger"), ReplicaId(30)));
 
-    plan.on_resolved(0, Lookup::default(), at(DOWN_MEMBER_TTL_MS));
+    plan.on_resolved(0, Lookup::default(), at(0) + DOWN_MEMBER_TTL);
     assert_eq!(occupants(&plan), []);
 }

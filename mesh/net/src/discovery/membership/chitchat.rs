@@ -44,7 +44,7 @@ const INTRODUCTION_INTERVAL: Duration = Duration::from_millis(250);
 /// Introductions per trigger. One is not enough, because a seed may not yet know about gateways that join together.
 const INTRODUCTIONS: u32 = 4;
 /// No member is reported as down for this long after a restart, because chitchat needs two heartbeats from each.
-const SETTLE_MS: u64 = 4 * GOSSIP_INTERVAL.as_millis() as u64;
+const SETTLING_TIME: Duration = GOSSIP_INTERVAL.saturating_mul(4);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const ADDRESS_KEY: &str = "address";
 
@@ -125,7 +125,7 @@ impl Service {
 
             self.config.counters.membership_restarts.add(1);
             sleep(RESTART_DELAY).await;
-            settled_at = self.now().plus_ms(SETTLE_MS);
+            settled_at = self.now() + SETTLING_TIME;
         }
     }
 
