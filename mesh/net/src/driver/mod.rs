@@ -27,7 +27,7 @@ use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::{Directory, Node};
 use covey_mesh::output::Output;
 use tokio::sync::mpsc;
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 
 use crate::config::MeshConfig;
 use crate::discovery::membership::MemberChange;
@@ -187,6 +187,10 @@ impl<'a> Driver<'a> {
             .saver
             .insert(Saver::new(config.clone(), Arc::clone(shared)));
         if shared.restores.fetch_add(1, Ordering::AcqRel) >= RESTORES_MAX {
+            debug!(
+                attempts = RESTORES_MAX,
+                "skipping the saved replica, because each thread that loaded it has failed"
+            );
             return;
         }
 

@@ -73,6 +73,7 @@ async fn resolve(context: Arc<NetContext>, index: usize, seed: String) {
     let (own, others) = addresses
         .into_iter()
         .partition(|address| own_address.is_own(platform, *address));
+    debug!(seed, ?own, ?others, "looked up a seed");
     context
         .plan()
         .on_resolved(index, Lookup { own, others }, context.now());
@@ -126,19 +127,23 @@ async fn dial(
     first_reply_timeout: Duration,
 ) {
     context.counters().dials.add(1);
+    debug!(%address, timeout = ?first_reply_timeout, "dialling");
+
+    let started_at = context.now();
     let (replica_id, result) =
         match try_dial(&context, &endpoint, address, first_reply_timeout).await {
             Ok(replica_id) => (Some(replica_id), Ok(())),
             Err(error) => (error.replica_id, Err(error.reason)),
         };
+    let outcome = result.err().map_or("connected", LinkFailure::name);
+    debug!(%address, outcome, elapsed = ?context.now().since(started_at), "dial ended");
+
     if let Err(failure) = result {
         context.counters().dials_failed.add(failure);
 
         if context.plan().reports_refusals(address, context.now()) {
             record_refusal(&context, address, failure);
             log_failure(&context, address, failure, Side::Client);
-        } else {
-            debug!(%address, reason = failure.name(), "no known gateway answered");
         }
     }
 
@@ -175,16 +180,23 @@ async fn try_dial(
         return Err(ConnectError::unidentified(LinkFailure::TimedOut));
     }
 
-    let connection = finish_tls(connecting)
+    let connection = finish_tls(connecting, Side::Client)
         .await
         .map_err(ConnectError::unidentified)?;
     establish(context, connection, Some(context.next_number())).await
 }
 
-async fn finish_tls(connecting: Connecting) -> Result<quinn::Connection, LinkFailure> {
+async fn finish_tls(connecting: Connecting, side: Side) -> Result<quinn::Connection, LinkFailure> {
+    let address = canonical(connecting.remote_address());
     match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => Ok(connection),
-        Ok(Err(error)) => Err(classify_error(&error)),
+        Ok(Err(error)) => {
+            // Any host can cause an incoming failure, so those are logged only with a rate limit.
+            if side.is_client() {
+                debug!(%address, error = error.to_string(), "TLS handshake failed");
+            }
+            Err(classify_error(&error))
+        }
         Err(_) => Err(LinkFailure::TimedOut),
     }
 }
@@ -237,7 +249,7 @@ async fn try_accept(
     let connecting = incoming
         .accept()
         .map_err(|error| ConnectError::unidentified(classify_error(&error)))?;
-    let connection = finish_tls(connecting)
+    let connection = finish_tls(connecting, Side::Server)
         .await
         .map_err(ConnectError::unidentified)?;
     establish(context, connection, None).await

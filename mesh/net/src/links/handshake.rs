@@ -11,7 +11,7 @@ use covey_mesh::class::Class;
 use quinn::Connection;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::authentication::identity::Identity;
 use crate::authentication::tls::{peer_identity, wire_version};
@@ -73,6 +73,11 @@ pub(crate) async fn establish(
         return Err(connect_error(LinkFailure::TimedOut));
     };
     let established = established.map_err(connect_error)?;
+    debug!(
+        peer = %established.peer.name, %replica_id, address = %canonical(connection.remote_address()),
+        advertised = %established.hello.advertised, wire_version = version, dialled = dial.is_some(),
+        "handshake complete"
+    );
 
     // The task that serves the streams waits on `acceptance` until the driver loop accepts the link.
     let id = LinkId(context.next_number());

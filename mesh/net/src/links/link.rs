@@ -13,6 +13,7 @@ use covey_mesh::input::MonoTime;
 use covey_mesh::status::LinkQuality;
 use quinn::Connection;
 use tokio::task::AbortHandle;
+use tracing::debug;
 
 use crate::authentication::identity::Identity;
 use crate::discovery::dial_plan::CONCURRENT_DIAL_WINDOW;
@@ -107,6 +108,7 @@ impl Link {
 
     /// Closes the connection and aborts its task, so no `Closed` event is sent.
     pub(crate) fn close(&self, code: CloseCode) {
+        debug!(peer = %self.peer.name, address = %self.remote(), ?code, "closing a connection");
         self.connection.close(code.code(), b"");
         self.task.abort();
     }

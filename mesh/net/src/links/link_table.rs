@@ -15,7 +15,7 @@ use covey_mesh::input::{Input, Link as LinkInput, Member, MonoTime};
 use covey_mesh::limits::PEERS_MAX;
 use covey_mesh::status::LinkQuality;
 use tokio::sync::oneshot;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::discovery::dial_plan::{LinkEnd, NewLink};
 use crate::discovery::membership::MemberChange;
@@ -80,6 +80,7 @@ impl LinkTable {
             Event::Frame { link, from, bytes } => {
                 if self.is_current(from, link) {
                     if self.detector.on_frame(from, self.context.now()) {
+                        debug!(replica_id = %from, "the peer is live");
                         self.inputs.push_back(Input::Member(Member::Up(from)));
                     }
                     self.inputs.push_back(Input::Received { from, bytes });
@@ -113,10 +114,17 @@ impl LinkTable {
             MemberChange::Discovered(_, address) | MemberChange::Up(_, address)
                 if self.context.local.address.is_own(platform, address) => {}
             MemberChange::Discovered(replica_id, address) => {
-                plan.on_discovered(replica_id, address, now)
+                debug!(%replica_id, %address, "member discovered");
+                plan.on_discovered(replica_id, address, now);
             }
-            MemberChange::Up(replica_id, address) => plan.on_member_up(replica_id, address, now),
-            MemberChange::Down(replica_id) => plan.on_member_down(replica_id, now),
+            MemberChange::Up(replica_id, address) => {
+                debug!(%replica_id, %address, "member up");
+                plan.on_member_up(replica_id, address, now);
+            }
+            MemberChange::Down(replica_id) => {
+                debug!(%replica_id, "member down");
+                plan.on_member_down(replica_id, now);
+            }
         }
         self.context.plan_changed.notify_one();
     }
@@ -156,6 +164,8 @@ impl LinkTable {
             Preferred::New => self.accept(link, accept_sender),
             Preferred::Existing => link.close(CloseCode::Duplicate),
             Preferred::Undecided => {
+                debug!(peer = %link.peer.name, %replica_id, "the peer connected again; probing its existing link");
+
                 // Have the node probe the existing link, and hold the new connection until the result is known.
                 let undecided = Undecided {
                     link,
@@ -210,6 +220,7 @@ impl LinkTable {
     /// Reports silent peers as down, and resolves the undecided connections whose wait is over.
     pub(crate) fn handle_timeouts(&mut self, now: MonoTime) {
         for peer in self.detector.check(now) {
+            debug!(replica_id = %peer, "the peer is silent; suspecting it");
             self.inputs.push_back(Input::Member(Member::Down(peer)));
         }
         self.context

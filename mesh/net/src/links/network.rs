@@ -11,7 +11,7 @@ use quinn::Endpoint;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::authentication::identity::Identity;
@@ -112,6 +112,7 @@ impl Network {
             "membership"
         });
 
+        debug!(%replica_id, bound = %resources.address.bound, seeds = ?resources.config.seeds, "network opened");
         Ok(Self {
             context,
             events,
@@ -168,6 +169,7 @@ impl Network {
 
     /// Closes all connections, and waits up to `wait` for the peers to be notified.
     pub(crate) async fn close(mut self, code: CloseCode, wait: Duration) {
+        debug!(?code, "closing the network");
         self.tasks.abort_all();
         self.endpoint.close(code.code(), b"");
         let _ = timeout(wait, self.endpoint.wait_idle()).await;
@@ -206,5 +208,8 @@ fn issue_tls(
 ) -> Result<Tls, String> {
     let replaced = secrets.borrow_and_update().clone();
     let secrets = replaced.as_ref().unwrap_or(&resources.secrets);
+    let fingerprints = Vec::from_iter(secrets.fingerprints());
+    debug!(presented = fingerprints[0], accepted = ?fingerprints, "issuing a certificate from the secrets");
+
     Tls::new(secrets, &local.identity, local.key_id, platform)
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream, Side};
 use ring::hmac;
 use tokio::sync::watch;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::authentication::secrets::Secrets;
 use crate::authentication::tls::peer_certificate;
@@ -78,6 +78,7 @@ pub(crate) async fn enforce(
     // The last valid proof, which supersedes the certificate. Falling back to it keeps the connection open if the peer
     // switches to a new secret before we accept that secret.
     let mut last_valid_proof = None;
+    let address = canonical(connection.remote_address());
 
     loop {
         let secrets = secret_changes.borrow_and_update().clone();
@@ -85,9 +86,9 @@ pub(crate) async fn enforce(
         // Until our secrets change for the first time, the TLS handshake is sufficient.
         if let Some(secrets) = secrets {
             if is_accepted(&connection, &secrets, Some(&proof)) {
+                debug!(%address, "the peer proved that it has an accepted secret");
                 last_valid_proof = Some(proof);
             } else if !is_accepted(&connection, &secrets, last_valid_proof.as_ref()) {
-                let address = canonical(connection.remote_address());
                 warn!(%address, "the peer's secret is no longer accepted; closing the link");
                 connection.close(CloseCode::Revoked.code(), b"");
                 return Ok(());

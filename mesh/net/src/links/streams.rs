@@ -13,7 +13,7 @@ use covey_mesh::class::Class;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::authentication::identity::Identity;
 use crate::discovery::dial_plan::LinkEnd;
@@ -73,7 +73,10 @@ pub(crate) async fn serve(
     }
 
     let replica_id = established.peer.replica_id;
-    let (outbox, question_frames) = context.shared.peer_rpc.add_link(established.peer.name);
+    let (outbox, question_frames) = context
+        .shared
+        .peer_rpc
+        .add_link(established.peer.name.clone());
     let streams = Arc::new(Streams {
         outbox,
         context,
@@ -116,11 +119,14 @@ pub(crate) async fn serve(
     });
 
     let error = streams.run(&mut tasks).await;
+    let end = link_end(&error);
+    debug!(peer = %established.peer.name, %replica_id, error = error.to_string(), ?end, "connection ended");
+
     let closed = Event::Closed {
         link: id,
         replica_id: streams.replica_id,
         reason: classify_error(&error),
-        end: link_end(&error),
+        end,
     };
     // This fails only if the loop has ended.
     let _ = streams.context.events.send(closed).await;

@@ -199,6 +199,7 @@ impl Saver {
             .spawn(write_and_report)
         {
             Ok(writer) => {
+                debug!(dir = %self.config.dir.display(), is_urgent = self.is_urgent, "saving the replica");
                 self.open = Some((save, sender));
                 self.writer = Some(writer);
             }
@@ -258,7 +259,7 @@ fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
     let previous_error = shared.saved.load().error.clone();
 
     match result {
-        Ok(None) => {}
+        Ok(None) => debug!(%dir, "the save was abandoned"),
         Ok(Some(bytes)) => {
             // This is a new file, so earlier attempts to load the old one no longer count against it.
             shared.restores.store(0, Ordering::Release);

@@ -11,6 +11,7 @@ mod catching_up;
 mod clocks;
 mod cloned;
 mod contract;
+mod debug_log;
 mod failing_disk;
 mod hazards;
 mod idle;
