@@ -39,9 +39,12 @@ pub use shared::inspection_queue::{QUERY_TIMEOUT, QueryError};
 pub use shared::peer_rpc::Question;
 pub use shared::{BasicStatus, COMMANDS_MAX};
 pub use start::start;
+pub use statistics::counters::{
+    ClassCounter, Counter, FailureCounter, NetCounters, Quantiles, Recorder,
+};
 pub use statistics::link_failure::LinkFailure;
+pub use statistics::link_snapshot::LinkSnapshot;
 pub use statistics::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
 pub use statistics::saved_state::SavedState;
-pub use statistics::snapshots::{ByClass, LinkSnapshot, NetSnapshot, Quantiles};
 
 pub use covey_mesh::host::{Host, MakeHost, NoHost};

@@ -23,8 +23,9 @@ use crate::shared::inspection_queue::{QUERY_TIMEOUT, QueryError};
 use crate::shared::on_demand::OnDemand;
 use crate::shared::peer_rpc::Question;
 use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
+use crate::statistics::counters::NetCounters;
+use crate::statistics::link_snapshot::LinkSnapshot;
 use crate::statistics::saved_state::SavedState;
-use crate::statistics::snapshots::NetSnapshot;
 
 /// Reading a cached status that is older than this triggers a refresh.
 const STATUS_AGE_MAX: Duration = Duration::from_millis(250);
@@ -193,21 +194,25 @@ impl Mesh {
         shared.current.load().heartbeat_age(shared.platform.mono())
     }
 
-    /// Returns the driver's counters and per-connection statistics.
+    /// Returns the driver's live counters.
     #[must_use]
-    pub fn metrics(&self) -> NetSnapshot {
-        let shared = self.shared();
-        shared
-            .counters
-            .snapshot(shared.current.load().links.load().to_vec())
+    pub fn counters(&self) -> &NetCounters {
+        &self.shared().counters
+    }
+
+    /// Returns the statistics of each link, as of the mesh thread's last round of link maintenance.
+    #[must_use]
+    pub fn links(&self) -> Arc<Vec<LinkSnapshot>> {
+        self.shared().current.load().links.load_full()
     }
 
     /// Returns the peers that recently refused this gateway or were refused by it, each with the cause.
     #[must_use]
     pub fn refusals(&self) -> Vec<(SocketAddr, RefusalCause)> {
         let shared = self.shared();
-        let links = shared.current.load().links.load_full();
-        shared.refusals.current(&links, shared.platform.mono())
+        shared
+            .refusals
+            .current(&self.links(), shared.platform.mono())
     }
 
     /// Replaces the secrets. New connections use them within 250 ms. An existing connection stays open only if its peer

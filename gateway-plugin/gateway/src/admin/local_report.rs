@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use covey_mesh::input::{Problem, RoutingStats, sanitize_text};
 use covey_mesh::limits::SEQ_MAX;
 use covey_mesh::status::Status;
-use covey_mesh_net::{AddressProblem, NetSnapshot, RefusalCause, SavedState, WireVersions};
+use covey_mesh_net::{AddressProblem, NetCounters, RefusalCause, SavedState, WireVersions};
 use covey_router::{Instant, Outcome};
 use covey_status::own::{LocalProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;
@@ -32,10 +32,10 @@ impl LocalReporter {
     /// Returns the gateway's current statistics, settings and problems.
     pub(super) fn stats(&mut self, gateway: &Gateway, status: &Status) -> RoutingStats {
         let counters = gateway.counters();
-        let net = gateway.mesh().metrics();
+        let net = gateway.mesh().counters();
 
         let mut problems_found = connectivity_problems(gateway, status);
-        problems_found.extend(self.restart_problem(&net, gateway.router().clock().now()));
+        problems_found.extend(self.restart_problem(net, gateway.router().clock().now()));
         problems_found.extend(gateway.reloader.rotation.lock().problem());
         problems_found.extend(saved_state_problem(&gateway.mesh().saved_state()));
         if let Some(error) = &*gateway.telemetry.reload_error.lock() {
@@ -78,9 +78,9 @@ impl LocalReporter {
     }
 
     /// Returns a problem if the mesh thread was recently restarted after a stall or panic.
-    fn restart_problem(&mut self, net: &NetSnapshot, now: Instant) -> Option<Problem> {
-        let has_stalled = self.stalls.update(net.restarts_stalled, now);
-        let has_panicked = self.panics.update(net.restarts_panicked, now);
+    fn restart_problem(&mut self, net: &NetCounters, now: Instant) -> Option<Problem> {
+        let has_stalled = self.stalls.update(net.restarts_stalled.get(), now);
+        let has_panicked = self.panics.update(net.restarts_panicked.get(), now);
 
         let cause = if has_panicked { "panicked" } else { "stalled" };
         (has_stalled || has_panicked)

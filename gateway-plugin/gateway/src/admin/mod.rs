@@ -36,7 +36,7 @@ use tokio::task::spawn_blocking;
 pub use crate::telemetry::decisions::DecisionsReport;
 pub use assessment::Assessment;
 pub use doctor::DoctorReport;
-pub use report::{MeshReport, Quantiles};
+pub use report::MeshReport;
 pub use rollout::Rollout;
 
 use crate::dashboard::{self, History};

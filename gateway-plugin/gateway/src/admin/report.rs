@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use covey::RoutingMode;
 use covey_mesh::status::Status;
+use covey_mesh_net::Quantiles;
 use covey_router::Outcome;
 use covey_status::{PoolDetails, WorkerDetails};
 use serde::{Deserialize, Serialize};
@@ -20,42 +21,6 @@ use crate::gateway::Gateway;
 use crate::http::Fault;
 use crate::lifecycle::Readiness;
 use crate::telemetry::Latency;
-
-/// Summary of a histogram.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Quantiles {
-    /// The number of samples. Without samples, all other fields are 0.
-    pub count: u64,
-    /// Median.
-    pub p50: u64,
-    /// 99th percentile.
-    pub p99: u64,
-    /// Largest value.
-    pub max: u64,
-}
-
-impl Quantiles {
-    fn from_latency(latency: &Latency) -> Self {
-        let (count, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
-        Self {
-            count,
-            p50,
-            p99,
-            max,
-        }
-    }
-}
-
-impl From<covey_mesh_net::Quantiles> for Quantiles {
-    fn from(quantiles: covey_mesh_net::Quantiles) -> Self {
-        Self {
-            count: quantiles.count,
-            p50: quantiles.p50,
-            p99: quantiles.p99,
-            max: quantiles.max,
-        }
-    }
-}
 
 /// Configuration, without secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +117,7 @@ impl MeshReport {
     pub(crate) fn collect(gateway: &Gateway, status: &Status, history: &History) -> Self {
         let counters = gateway.counters();
         let link = gateway.router().link();
-        let net = gateway.mesh().metrics();
+        let net = gateway.mesh().counters();
         let readiness = gateway.readiness();
         let addresses = gateway.mesh().addresses();
 
@@ -201,14 +166,14 @@ impl MeshReport {
             prompt_tokens: counters.prompt_tokens.get(),
             predicted_tokens: counters.predicted_tokens.get(),
             cached_tokens: counters.cached_tokens.get(),
-            lookup_us: Quantiles::from_latency(&counters.lookup),
+            lookup_us: latency_quantiles(&counters.lookup),
 
-            propagation_ms: net.propagation_ms.into(),
-            quic_rtt_us: net.quic_rtt_us.into(),
-            restarts: net.restarts_panicked
-                + net.restarts_stalled
-                + net.new_replica_ids
-                + net.restarts_failed,
+            propagation_ms: net.propagation_ms.quantiles(),
+            quic_rtt_us: net.quic_rtt_us.quantiles(),
+            restarts: net.restarts_panicked.get()
+                + net.restarts_stalled.get()
+                + net.new_replica_ids.get()
+                + net.restarts_failed.get(),
             mesh_events: mesh_events(gateway),
         }
     }
@@ -252,5 +217,15 @@ fn config(gateway: &Gateway) -> ConfigReport {
         block_bytes: config.mesh.block_bytes,
         key_id: format!("{:016x}", config.mesh.hash_key.id().0),
         models: config.models.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn latency_quantiles(latency: &Latency) -> Quantiles {
+    let (count, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
+    Quantiles {
+        count,
+        p50,
+        p99,
+        max,
     }
 }

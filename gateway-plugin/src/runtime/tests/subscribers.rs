@@ -105,5 +105,5 @@ async fn a_slow_mesh_thread_makes_the_subscriber_wait_and_no_op_is_lost() {
         (feed().blocks - before.blocks) as u64,
         publisher.seq - before.key.position
     );
-    assert_eq!(covey.mesh().metrics().commands_dropped, 0);
+    assert_eq!(covey.mesh().counters().commands_dropped.get(), 0);
 }

@@ -71,7 +71,7 @@ impl Identity {
         })
     }
 
-    /// Reads the identity from a certificate that TLS has verified. Returns `None` if it contains no covey URI.
+    /// Reads the identity from a certificate that TLS has verified. Returns `None` if it is not a gateway's.
     pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         let names = certificate.extensions().iter().find_map(|extension| {
@@ -89,8 +89,7 @@ impl Identity {
             }
         });
 
-        let versions = uris.clone().find_map(WireVersions::from_uri);
-        let versions = versions.unwrap_or(WireVersions::UNRELEASED);
+        let versions = uris.clone().find_map(WireVersions::from_uri)?;
         uris.find_map(|uri| Self::from_uri(uri, versions))
     }
 }

@@ -19,9 +19,6 @@ pub struct WireVersions {
 }
 
 impl WireVersions {
-    /// The range assumed for a certificate that does not list any versions.
-    pub(crate) const UNRELEASED: Self = Self { min: 0, max: 0 };
-
     /// Returns the versions that this build supports.
     #[must_use]
     pub fn local() -> Self {
@@ -58,7 +55,6 @@ impl WireVersions {
 impl fmt::Display for WireVersions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::UNRELEASED => f.write_str("an unreleased wire version"),
             Self { min, max } if min == max => write!(f, "wire version {max}"),
             Self { min, max } => write!(f, "wire versions {min} to {max}"),
         }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::authentication::wire_versions::WireVersions;
 use crate::discovery::dial_plan::BACKOFF_MAX;
 use crate::statistics::link_failure::LinkFailure;
-use crate::statistics::snapshots::LinkSnapshot;
+use crate::statistics::link_snapshot::LinkSnapshot;
 
 /// How long a refusal is remembered: the maximum dial backoff with jitter, plus time for a handshake.
 const REFUSAL_TTL: Duration = Duration::from_millis(BACKOFF_MAX.as_millis() as u64 * 5 / 4 + 2_500);

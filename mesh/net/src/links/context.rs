@@ -41,8 +41,8 @@ pub(crate) enum Event {
     Established {
         /// The connection.
         link: Box<Link>,
-        /// Tells the connection's task whether the driver keeps the connection. Dropping the sender means no.
-        accept_sender: oneshot::Sender<bool>,
+        /// Tells the connection's task that the driver keeps the connection. Dropping the sender rejects it.
+        accept_sender: oneshot::Sender<()>,
     },
     /// A frame was received.
     Frame {

@@ -256,7 +256,6 @@ async fn exchange_hellos(
             peer,
             version,
             hello,
-            is_dialler: dial.is_some(),
             control_out,
             control_in,
         }),

@@ -19,7 +19,7 @@ use crate::authentication::identity::Identity;
 use crate::discovery::dial_plan::CONCURRENT_DIAL_WINDOW;
 use crate::links::loss_meter::{LossMeter, PacketCounts};
 use crate::links::send_queue::SendQueue;
-use crate::statistics::snapshots::LinkSnapshot;
+use crate::statistics::link_snapshot::LinkSnapshot;
 use crate::transport::close_code::CloseCode;
 use crate::transport::quic::{HANDSHAKE_TIMEOUT, canonical};
 

@@ -25,7 +25,7 @@ use crate::links::failure_detector::FailureDetector;
 use crate::links::link::{Link, LinkId, Preferred};
 use crate::links::send_queue::Queued;
 use crate::statistics::link_failure::LinkFailure;
-use crate::statistics::snapshots::LinkSnapshot;
+use crate::statistics::link_snapshot::LinkSnapshot;
 use crate::transport::close_code::CloseCode;
 
 /// The hard limit on links. It exceeds [`PEERS_MAX`] so that the node sees surplus peers and can report them.
@@ -48,7 +48,7 @@ pub(crate) struct LinkTable {
 /// Otherwise, the peer lost the link and is reconnecting.
 struct Undecided {
     link: Link,
-    accept_sender: oneshot::Sender<bool>,
+    accept_sender: oneshot::Sender<()>,
     /// Frames received on the existing link before this connection was established.
     received: u64,
     until: MonoTime,
@@ -145,7 +145,7 @@ impl LinkTable {
     }
 
     /// Decides whether to keep a newly established connection. `accept_sender` tells its task to start serving streams.
-    fn on_established(&mut self, link: Link, accept_sender: oneshot::Sender<bool>) {
+    fn on_established(&mut self, link: Link, accept_sender: oneshot::Sender<()>) {
         let replica_id = link.peer.replica_id;
         let existing = self
             .links
@@ -183,7 +183,7 @@ impl LinkTable {
     }
 
     /// Makes `link` the peer's current link, and closes any previous one.
-    fn accept(&mut self, link: Link, accept_sender: oneshot::Sender<bool>) {
+    fn accept(&mut self, link: Link, accept_sender: oneshot::Sender<()>) {
         let replica_id = link.peer.replica_id;
         if let Some(existing) = self.remove(replica_id, LinkFailure::Duplicate, LinkEnd::Lost) {
             existing.close(CloseCode::Duplicate);
@@ -202,7 +202,7 @@ impl LinkTable {
         info!(peer = %link.peer.name, %replica_id, address = %link.remote(), "link up");
 
         // If the task has ended, the next tick removes the link.
-        let _ = accept_sender.send(true);
+        let _ = accept_sender.send(());
         self.links.insert(replica_id, link);
         self.inputs
             .push_back(Input::Link(LinkInput::Up(replica_id)));

@@ -32,8 +32,6 @@ pub(crate) struct EstablishedConnection {
     /// The negotiated wire version.
     pub(crate) version: u16,
     pub(crate) hello: Hello,
-    /// Whether this side dialled.
-    pub(crate) is_dialler: bool,
     pub(crate) control_out: SendStream,
     pub(crate) control_in: RecvStream,
 }
@@ -66,9 +64,9 @@ pub(crate) async fn serve(
     connection: Connection,
     established: EstablishedConnection,
     queues: Arc<SendQueues>,
-    acceptance: oneshot::Receiver<bool>,
+    acceptance: oneshot::Receiver<()>,
 ) {
-    if acceptance.await != Ok(true) {
+    if acceptance.await.is_err() {
         return;
     }
 
@@ -105,11 +103,7 @@ pub(crate) async fn serve(
     tasks.spawn(Arc::clone(&streams).read(Class::Control, established.control_in));
 
     let membership = Arc::clone(&streams.context.membership);
-    let membership_task = membership.serve(
-        streams.connection.clone(),
-        established.is_dialler,
-        replica_id,
-    );
+    let membership_task = membership.serve(streams.connection.clone(), replica_id);
     // The membership stream must stay open as long as the connection, so even a clean end is an error.
     tasks.spawn(async move {
         match membership_task.await {

@@ -39,8 +39,8 @@ use crate::shared::load_sampler::LoadSignal;
 use crate::shared::on_demand::OnDemand;
 use crate::shared::peer_rpc::PeerRpc;
 use crate::statistics::counters::NetCounters;
+use crate::statistics::link_snapshot::LinkSnapshot;
 use crate::statistics::saved_state::SavedState;
-use crate::statistics::snapshots::LinkSnapshot;
 
 /// Capacity of the queue from request threads to the mesh thread, enough for about one second on a busy gateway.
 /// Entries are small, because they share their block hashes with the request.

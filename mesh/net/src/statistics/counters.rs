@@ -1,17 +1,70 @@
-//! The driver's live counters and histograms, which any thread can update.
+//! The driver's live counters and histograms, which any thread can update and read.
+//!
+//! Each value is read separately, so several reads do not form a consistent snapshot.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_mesh::class::Class;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::statistics::link_failure::LinkFailure;
-use crate::statistics::snapshots::{ByClass, LinkSnapshot, NetSnapshot, Quantiles};
 
+/// The driver's live counters, which survive restarts of the mesh thread.
+#[derive(Debug, Default)]
+pub struct NetCounters {
+    /// Frames sent.
+    pub frames_out: ClassCounter,
+    /// Bytes of frames sent, without length prefixes.
+    pub bytes_out: ClassCounter,
+    /// Frames received.
+    pub frames_in: ClassCounter,
+    /// Bytes of frames received.
+    pub bytes_in: ClassCounter,
+    /// Frames that were not sent because the link was down or its queue was full. A full queue closes the link.
+    pub frames_dropped: ClassCounter,
+    /// Connections closed because of invalid framing.
+    pub frames_malformed: Counter,
+    /// Events that [`Mesh::submit`](crate::Mesh::submit) dropped because the queue was full.
+    pub commands_dropped: Counter,
+    /// Connection attempts.
+    pub dials: Counter,
+    /// Failed connection attempts by reason.
+    pub dials_failed: FailureCounter,
+    /// Failed incoming handshakes by reason.
+    pub handshakes_refused: FailureCounter,
+    /// Incoming handshakes ignored because too many were in progress.
+    pub handshakes_ignored: Counter,
+    /// How often the node switched to a new replica ID while keeping its state.
+    pub new_replica_ids: Counter,
+    /// Restarts of the mesh thread after a panic.
+    pub restarts_panicked: Counter,
+    /// Restarts of the mesh thread after a stall.
+    pub restarts_stalled: Counter,
+    /// Restarts of the network or the mesh thread after an error.
+    pub restarts_failed: Counter,
+    /// Restarts of the membership service alone.
+    pub membership_restarts: Counter,
+    /// Membership messages sent.
+    pub membership_messages_out: Counter,
+    /// Bytes of membership messages sent.
+    pub membership_bytes_out: Counter,
+    /// Membership messages received and accepted.
+    pub membership_messages_in: Counter,
+    /// Membership messages rejected before the membership service received them.
+    pub membership_refused: Counter,
+    /// Linked gateways that the failure detector does not suspect.
+    pub members_live: Counter,
+    /// Milliseconds from when a peer created an op until this gateway applied it.
+    pub propagation_ms: Recorder,
+    /// Round trip times of the connections in microseconds, sampled four times per second.
+    pub quic_rtt_us: Recorder,
+}
 /// An atomic counter or gauge.
 #[derive(Debug, Default)]
-pub(crate) struct Counter(AtomicU64);
+pub struct Counter(AtomicU64);
 
 impl Counter {
     pub(crate) fn add(&self, n: u64) {
@@ -22,44 +75,49 @@ impl Counter {
         self.0.store(n, Ordering::Relaxed);
     }
 
-    fn read(&self) -> u64 {
+    /// Returns the current value.
+    #[must_use]
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// One counter per traffic class.
 #[derive(Debug, Default)]
-pub(crate) struct ClassCounter([Counter; 3]);
+pub struct ClassCounter([Counter; 3]);
 
 impl ClassCounter {
     pub(crate) fn add(&self, class: Class, n: u64) {
         self.0[class as usize].add(n);
     }
 
-    fn read(&self) -> ByClass {
-        let [push, control, repair] = [0, 1, 2].map(|i| self.0[i].read());
-        ByClass {
-            push,
-            control,
-            repair,
-        }
+    /// Returns the count for one traffic class.
+    #[must_use]
+    pub fn get(&self, class: Class) -> u64 {
+        self.0[class as usize].get()
     }
 }
 
 /// One counter per failure reason.
-#[derive(Debug, Default)]
-pub(crate) struct FailureCounter([Counter; LinkFailure::ALL.len()]);
+#[derive(Default)]
+pub struct FailureCounter([Counter; LinkFailure::ALL.len()]);
 
 impl FailureCounter {
     pub(crate) fn add(&self, reason: LinkFailure) {
         self.0[reason as usize].add(1);
     }
 
-    fn read(&self) -> Vec<(LinkFailure, u64)> {
-        LinkFailure::ALL
-            .iter()
-            .map(|reason| (*reason, self.0[*reason as usize].read()))
-            .collect()
+    /// Returns the count for one reason.
+    #[must_use]
+    pub fn get(&self, reason: LinkFailure) -> u64 {
+        self.0[reason as usize].get()
+    }
+}
+
+impl fmt::Debug for FailureCounter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = LinkFailure::ALL.map(|reason| (reason, self.get(reason)));
+        f.debug_map().entries(counts).finish()
     }
 }
 
@@ -67,8 +125,7 @@ impl FailureCounter {
 const VALUE_MAX: u64 = u32::MAX as u64;
 
 /// An HDR histogram with three significant digits, which grows to fit its largest value.
-#[derive(Debug)]
-pub(crate) struct Recorder(Mutex<Histogram<u64>>);
+pub struct Recorder(Mutex<Histogram<u64>>);
 
 impl Default for Recorder {
     fn default() -> Self {
@@ -85,7 +142,9 @@ impl Recorder {
         recorded.expect("the histogram should grow to fit the value");
     }
 
-    fn read(&self) -> Quantiles {
+    /// Summarizes all values that have been recorded.
+    #[must_use]
+    pub fn quantiles(&self) -> Quantiles {
         let histogram = self.0.lock();
         if histogram.is_empty() {
             return Quantiles::default();
@@ -100,64 +159,23 @@ impl Recorder {
     }
 }
 
-/// All counters. The fields are described in [`NetSnapshot`].
-#[derive(Debug, Default)]
-pub(crate) struct NetCounters {
-    pub(crate) frames_out: ClassCounter,
-    pub(crate) bytes_out: ClassCounter,
-    pub(crate) frames_in: ClassCounter,
-    pub(crate) bytes_in: ClassCounter,
-    pub(crate) frames_dropped: ClassCounter,
-    pub(crate) frames_malformed: Counter,
-    pub(crate) commands_dropped: Counter,
-    pub(crate) dials: Counter,
-    pub(crate) dials_failed: FailureCounter,
-    pub(crate) handshakes_refused: FailureCounter,
-    pub(crate) handshakes_ignored: Counter,
-    pub(crate) new_replica_ids: Counter,
-    pub(crate) restarts_panicked: Counter,
-    pub(crate) restarts_stalled: Counter,
-    pub(crate) restarts_failed: Counter,
-    pub(crate) membership_restarts: Counter,
-    pub(crate) membership_messages_out: Counter,
-    pub(crate) membership_bytes_out: Counter,
-    pub(crate) membership_messages_in: Counter,
-    pub(crate) membership_refused: Counter,
-    pub(crate) members_live: Counter,
-    pub(crate) propagation_ms: Recorder,
-    pub(crate) quic_rtt_us: Recorder,
+impl fmt::Debug for Recorder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.quantiles().fmt(f)
+    }
 }
 
-impl NetCounters {
-    /// Copies the current values into a snapshot. Each counter is read separately, so the copy is not atomic.
-    pub(crate) fn snapshot(&self, links: Vec<LinkSnapshot>) -> NetSnapshot {
-        NetSnapshot {
-            frames_out: self.frames_out.read(),
-            bytes_out: self.bytes_out.read(),
-            frames_in: self.frames_in.read(),
-            bytes_in: self.bytes_in.read(),
-            frames_dropped: self.frames_dropped.read(),
-            frames_malformed: self.frames_malformed.read(),
-            commands_dropped: self.commands_dropped.read(),
-            dials: self.dials.read(),
-            dials_failed: self.dials_failed.read(),
-            handshakes_refused: self.handshakes_refused.read(),
-            handshakes_ignored: self.handshakes_ignored.read(),
-            new_replica_ids: self.new_replica_ids.read(),
-            restarts_panicked: self.restarts_panicked.read(),
-            restarts_stalled: self.restarts_stalled.read(),
-            restarts_failed: self.restarts_failed.read(),
-            membership_restarts: self.membership_restarts.read(),
-            membership_messages_out: self.membership_messages_out.read(),
-            membership_bytes_out: self.membership_bytes_out.read(),
-            membership_messages_in: self.membership_messages_in.read(),
-            membership_refused: self.membership_refused.read(),
-            members_live: self.members_live.read(),
-            propagation_ms: self.propagation_ms.read(),
-            quic_rtt_us: self.quic_rtt_us.read(),
-            links,
-        }
-    }
+/// Quantiles of a histogram, in the unit of the containing field. All values are zero before the first recording.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quantiles {
+    /// Number of recorded values.
+    pub count: u64,
+    /// Median.
+    pub p50: u64,
+    /// 99th percentile.
+    pub p99: u64,
+    /// Maximum.
+    pub max: u64,
 }
 
 #[cfg(test)]
@@ -174,17 +192,15 @@ mod tests {
             assert_eq!(reason as usize, i, "ALL is in declaration order");
             counters.dials_failed.add(reason);
         }
-        let snapshot = counters.snapshot(Vec::new());
         assert_eq!(
-            snapshot.frames_in,
-            ByClass {
-                push: 1,
-                control: 2,
-                repair: 3
-            }
+            Class::ALL.map(|class| counters.frames_in.get(class)),
+            [1, 2, 3]
         );
-        assert_eq!(snapshot.frames_in.get(Class::Repair), 3);
-        assert!(snapshot.dials_failed.iter().all(|(_, n)| *n == 1));
+        assert!(
+            LinkFailure::ALL
+                .iter()
+                .all(|reason| counters.dials_failed.get(*reason) == 1)
+        );
     }
 
     #[test]
@@ -192,7 +208,7 @@ mod tests {
         for (value, expected) in [(2_100, 2_100), (120_000, 120_000), (u64::MAX, VALUE_MAX)] {
             let recorder = Recorder::default();
             recorder.record(value);
-            let Quantiles { p50, p99, max, .. } = recorder.read();
+            let Quantiles { p50, p99, max, .. } = recorder.quantiles();
             for read in [p50, p99, max] {
                 assert!(
                     read.abs_diff(expected) <= expected / 1_000,
@@ -205,12 +221,12 @@ mod tests {
     #[test]
     fn quantiles_are_zero_without_values_and_correct_for_a_hundred_values() {
         let recorder = Recorder::default();
-        assert_eq!(recorder.read(), Quantiles::default());
+        assert_eq!(recorder.quantiles(), Quantiles::default());
         for value in 1..=100 {
             recorder.record(value);
         }
         assert_eq!(
-            recorder.read(),
+            recorder.quantiles(),
             Quantiles {
                 count: 100,
                 p50: 50,

@@ -76,7 +76,7 @@ async fn heal(paths: Paths, blocks_per_request: u64, cut: Duration) -> bool {
             world.describe()
         );
         for (process, has_met) in world.running().zip(&mut has_met) {
-            let is_peer_live = process.mesh.metrics().members_live > 0;
+            let is_peer_live = process.mesh.counters().members_live.get() > 0;
             was_suspected |= *has_met && !is_peer_live;
             *has_met |= is_peer_live;
         }

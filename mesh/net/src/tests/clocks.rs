@@ -37,7 +37,10 @@ fn a_gateway_whose_clock_is_a_year_off_joins_and_publishes() {
             assert!(world.place(wrong, 40));
             world.until("all have it", SOON, World::has_converged).await;
             for index in [0, 1] {
-                assert_eq!(world.process(index).mesh.metrics().new_replica_ids, 0);
+                assert_eq!(
+                    world.process(index).mesh.counters().new_replica_ids.get(),
+                    0
+                );
             }
         });
     }

@@ -40,10 +40,13 @@ fn the_clone_of_a_linked_gateway_takes_a_new_replica_id_and_the_original_keeps_i
             )
             .await;
         assert_eq!(world.process(2).mesh.replica_id(), original);
-        assert_eq!(world.process(2).mesh.metrics().new_replica_ids, 0);
-        let metrics = world.process(clone).mesh.metrics();
+        assert_eq!(world.process(2).mesh.counters().new_replica_ids.get(), 0);
+        let counters = world.process(clone).mesh.counters();
         assert_eq!(
-            (metrics.new_replica_ids, metrics.restarts_stalled),
+            (
+                counters.new_replica_ids.get(),
+                counters.restarts_stalled.get()
+            ),
             (1, 0),
             "replica and host are kept"
         );
@@ -83,7 +86,15 @@ fn a_gateway_that_was_restored_from_a_snapshot_takes_a_new_replica_id() {
         world
             .until("all are linked and complete", SOON, World::has_converged)
             .await;
-        assert_eq!(world.process(restored).mesh.metrics().new_replica_ids, 1);
+        assert_eq!(
+            world
+                .process(restored)
+                .mesh
+                .counters()
+                .new_replica_ids
+                .get(),
+            1
+        );
     });
 }
 
@@ -115,18 +126,14 @@ fn lose_link(seeds: Range<u64>) {
             world.simulation.network.restore_all();
             world.until("linked again", SOON, World::agrees).await;
             for process in world.running() {
-                let metrics = process.mesh.metrics();
+                let counters = process.mesh.counters();
                 assert_eq!(
-                    metrics.new_replica_ids,
+                    counters.new_replica_ids.get(),
                     0,
                     "seed {seed}: {}",
                     world.describe()
                 );
-                let taken = metrics
-                    .dials_failed
-                    .iter()
-                    .find(|(why, _)| *why == LinkFailure::ReplicaIdTaken);
-                assert_eq!(taken.map(|(_, count)| *count), Some(0));
+                assert_eq!(counters.dials_failed.get(LinkFailure::ReplicaIdTaken), 0);
             }
         });
     }

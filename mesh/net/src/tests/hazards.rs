@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use covey_crdt::id::ReplicaId;
+use covey_mesh::class::Class;
 use covey_mesh::inspection::Query;
 
 use super::network::Paths;
@@ -63,27 +64,18 @@ fn an_interrupted_handshake_is_not_blamed_on_the_peer() {
                     world.until("a link", 2 * SOON, World::agrees).await;
 
                     for process in world.running() {
-                        let metrics = process.mesh.metrics();
-                        let failures = [metrics.dials_failed, metrics.handshakes_refused].concat();
-                        let is_blamed = failures
-                            .iter()
-                            .any(|(reason, count)| *reason == LinkFailure::Protocol && *count > 0);
+                        let counters = process.mesh.counters();
+                        let is_blamed = counters.dials_failed.get(LinkFailure::Protocol) > 0
+                            || counters.handshakes_refused.get(LinkFailure::Protocol) > 0;
                         assert!(
                             !is_blamed,
-                            "{directions:?} cut after {start_ms} ms for {cut_ms} ms: {failures:?}"
+                            "{directions:?} cut after {start_ms} ms for {cut_ms} ms: {counters:?}"
                         );
                     }
                 });
             }
         }
     }
-}
-
-fn failed(list: &[(LinkFailure, u64)], why: LinkFailure) -> u64 {
-    list.iter()
-        .filter(|(what, _)| *what == why)
-        .map(|(_, n)| n)
-        .sum()
 }
 
 #[test]
@@ -131,7 +123,7 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
                 return;
             }
             tried += 1;
-            let dials_before = world.process(1).mesh.metrics().dials;
+            let dials_before = world.process(1).mesh.counters().dials.get();
             // Gateway 1 receives nothing from now on, so its connection times out first.
             world.simulation.network.cut(address(0), address(1));
             // The load fills the congestion window of gateway 0, so gateway 0 sends nothing that gateway 1 could answer
@@ -161,7 +153,7 @@ fn a_half_open_link_is_replaced_when_the_peer_dials_again() {
             world.until("whole", HEAL, World::has_converged).await;
             world.pass(ms(3_000)).await;
             assert_eq!(
-                world.process(1).mesh.metrics().dials,
+                world.process(1).mesh.counters().dials.get(),
                 dials_before + 1,
                 "its first dial succeeds"
             );
@@ -198,7 +190,7 @@ fn dial_simultaneously(seeds: Range<u64>) {
                     world.describe()
                 );
                 assert!(
-                    process.mesh.metrics().dials <= 2,
+                    process.mesh.counters().dials.get() <= 2,
                     "seed {seed}: {}",
                     world.describe()
                 );
@@ -259,14 +251,14 @@ fn ops_take_the_delay_of_their_link_and_the_histograms_show_it() {
             assert!(world.place(0, 40));
             world.pass(ms(20)).await;
         }
-        let metrics = world.process(1).mesh.metrics();
+        let counters = world.process(1).mesh.counters();
         assert!(
-            (60..70).contains(&metrics.propagation_ms.p50),
-            "{metrics:?}"
+            (60..70).contains(&counters.propagation_ms.quantiles().p50),
+            "{counters:?}"
         );
         assert!(
-            (120_000..130_000).contains(&metrics.quic_rtt_us.p50),
-            "{metrics:?}"
+            (120_000..130_000).contains(&counters.quic_rtt_us.quantiles().p50),
+            "{counters:?}"
         );
     });
 }
@@ -301,7 +293,7 @@ fn seventeen_gateways_that_start_together_are_linked() {
             .await;
         let dials: u64 = world
             .running()
-            .map(|process| process.mesh.metrics().dials)
+            .map(|process| process.mesh.counters().dials.get())
             .sum();
         eprintln!(
             "17 gateways, {took:?}, {dials} dials, {:?}",
@@ -323,13 +315,17 @@ fn a_gateway_with_another_secret_is_refused_and_does_not_affect_the_others() {
         };
         let index = world.start(stranger);
         world.pass(ms(20_000)).await;
-        let metrics = world.process(index).mesh.metrics();
-        assert!(metrics.links.is_empty());
+        let counters = world.process(index).mesh.counters();
+        assert!(world.process(index).mesh.links().is_empty());
         assert!(
-            failed(&metrics.dials_failed, LinkFailure::Secret) >= 2,
-            "{metrics:?}"
+            counters.dials_failed.get(LinkFailure::Secret) >= 2,
+            "{counters:?}"
         );
-        assert!(metrics.dials <= 20, "it backs off: {} dials", metrics.dials);
+        assert!(
+            counters.dials.get() <= 20,
+            "it backs off: {} dials",
+            counters.dials.get()
+        );
         world.crash(index);
         for process in world.running() {
             let (name, up_ms) = process.linked()[0].clone();
@@ -495,7 +491,7 @@ fn a_gateway_whose_nat_address_changes_is_linked_again_within_five_seconds() {
             )
             .await;
         eprintln!("whole again in {took:?}");
-        let seen = world.process(1).mesh.metrics().links;
+        let seen = world.process(1).mesh.links();
         assert!(
             seen.iter()
                 .any(|link| link.name == "g0" && link.address == visible_at),
@@ -513,8 +509,9 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
         for _ in 0..34 {
             assert!((0..30).all(|_| world.place(0, 900)));
             world.pass(ms(50)).await;
-            let metrics = world.process(0).mesh.metrics();
-            paused |= metrics.links[0].queued_bytes > 700_000 || metrics.frames_dropped.push > 0;
+            let counters = world.process(0).mesh.counters();
+            paused |= world.process(0).mesh.links()[0].queued_bytes > 700_000
+                || counters.frames_dropped.get(Class::Push) > 0;
         }
         assert!(
             paused,
@@ -523,10 +520,10 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
         );
         gates.turns.open();
         world.until("whole", SOON, World::has_converged).await;
-        let metrics = world.process(0).mesh.metrics();
+        let counters = world.process(0).mesh.counters();
         eprintln!(
             "dropped {:?}, sent {:?}",
-            metrics.frames_dropped, metrics.frames_out
+            counters.frames_dropped, counters.frames_out
         );
         assert!(world.place(0, 5));
         let took = world

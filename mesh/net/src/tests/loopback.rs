@@ -17,8 +17,8 @@ use crate::authentication::identity::{Identity, SERVER_NAME};
 use crate::authentication::tls::{Tls, peer_identity};
 use crate::platform::udp_port::Port;
 use crate::platform::{Platform, System};
+use crate::statistics::counters::NetCounters;
 use crate::statistics::link_failure::LinkFailure;
-use crate::statistics::snapshots::NetSnapshot;
 use crate::transport::close_code::{CloseCode, classify_error};
 use crate::transport::framing::{Hello, length_prefix};
 use crate::transport::quic::{client_config, endpoint};
@@ -110,7 +110,7 @@ async fn linked(victim: &Mesh) -> Bad {
         .await
         .expect("writes");
     control.write_all(&hello).await.expect("writes");
-    reached(victim, |metrics| metrics.links.len() == 1).await;
+    reached(victim, |_| victim.links().len() == 1).await;
     Bad {
         endpoint,
         connection,
@@ -122,13 +122,13 @@ async fn linked(victim: &Mesh) -> Bad {
     clippy::disallowed_methods,
     reason = "sockets on loopback run on the real clock"
 )]
-async fn reached(victim: &Mesh, condition: impl Fn(&NetSnapshot) -> bool) {
+async fn reached(victim: &Mesh, condition: impl Fn(&NetCounters) -> bool) {
     let started = Instant::now();
-    while !condition(&victim.metrics()) {
+    while !condition(victim.counters()) {
         assert!(
             started.elapsed() < DEADLINE / 2,
             "not reached: {:?}",
-            victim.metrics()
+            victim.counters()
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -137,8 +137,8 @@ async fn reached(victim: &Mesh, condition: impl Fn(&NetSnapshot) -> bool) {
 async fn closed_for_protocol(victim: &Mesh, connection: &Connection) {
     let error = connection.closed().await;
     assert_eq!(classify_error(&error), LinkFailure::Protocol, "{error}");
-    reached(victim, |metrics| {
-        metrics.links.is_empty() && metrics.frames_malformed == 1
+    reached(victim, |counters| {
+        victim.links().is_empty() && counters.frames_malformed.get() == 1
     })
     .await;
     reached(victim, |_| {
@@ -235,11 +235,9 @@ fn a_member_without_hello_is_disconnected_after_the_timeout() {
         let (_endpoint, connection) = dial(&victim).await;
         let error = connection.expect("connects").closed().await;
         assert_eq!(classify_error(&error), LinkFailure::TimedOut, "{error}");
-        assert!(victim.metrics().links.is_empty());
-        reached(&victim, |metrics| {
-            metrics
-                .handshakes_refused
-                .contains(&(LinkFailure::TimedOut, 1))
+        assert!(victim.links().is_empty());
+        reached(&victim, |counters| {
+            counters.handshakes_refused.get(LinkFailure::TimedOut) == 1
         })
         .await;
     });
@@ -268,7 +266,7 @@ fn the_newer_of_two_links_of_a_member_is_kept() {
         let error = first.connection.closed().await;
         assert_eq!(classify_error(&error), LinkFailure::Duplicate, "{error}");
         assert!(second.close_reason().is_none());
-        reached(&victim, |metrics| metrics.links.len() == 1).await;
+        reached(&victim, |_| victim.links().len() == 1).await;
     });
 }
 
@@ -281,8 +279,8 @@ fn connections_of_a_panicked_thread_are_reset_by_its_successor() {
         victim
             .run_on_thread(|_| std::panic::resume_unwind(Box::new("requested by the test")))
             .expect("room in the queue");
-        reached(&victim, |metrics| {
-            metrics.restarts_panicked == 1 && metrics.links.is_empty()
+        reached(&victim, |counters| {
+            counters.restarts_panicked.get() == 1 && victim.links().is_empty()
         })
         .await;
         // Any packet for the old connection is answered with a reset.
@@ -340,7 +338,7 @@ fn invalid_membership_messages_are_rejected_and_a_panic_of_chitchat_only_restart
         };
         send_message(b"").await;
         send_message(&[0; 60_000]).await;
-        reached(&victim, |metrics| metrics.membership_refused == 1).await;
+        reached(&victim, |counters| counters.membership_refused.get() == 1).await;
         // After the introduction of a node, a delta with a last version that is lower than the version of its keys
         // violates an assertion.
         let numbers: Vec<u8> = [1u64, 0, 0].iter().flat_map(|n| n.to_le_bytes()).collect();
@@ -356,18 +354,21 @@ fn invalid_membership_messages_are_rejected_and_a_panic_of_chitchat_only_restart
         .concat();
         let lower = [vec![2], 5u64.to_le_bytes().to_vec()].concat();
         send_message(&message(2, &[node, key, lower].concat(), &[])).await;
-        reached(&victim, |metrics| metrics.membership_restarts == 1).await;
-        let metrics = victim.metrics();
+        reached(&victim, |counters| counters.membership_restarts.get() == 1).await;
+        let counters = victim.counters();
         assert_eq!(
             (
-                metrics.links.len(),
-                metrics.restarts_failed,
-                metrics.restarts_panicked
+                victim.links().len(),
+                counters.restarts_failed.get(),
+                counters.restarts_panicked.get()
             ),
             (1, 0, 0)
         );
-        let before = metrics.membership_messages_out;
-        reached(&victim, |metrics| metrics.membership_messages_out > before).await;
+        let before = counters.membership_messages_out.get();
+        reached(&victim, |counters| {
+            counters.membership_messages_out.get() > before
+        })
+        .await;
         bad.connection.close(CloseCode::Leaving.code(), b"");
     });
 }

@@ -13,7 +13,7 @@ use super::platform::Directory;
 use super::process::{ProcessConfig, SECRET};
 use super::run;
 use super::world::{World, address, gateway};
-use crate::{AddressProblem, NetConfig};
+use crate::{AddressProblem, LinkFailure, NetConfig};
 
 const SEED: &str = "covey:7946";
 const SOON: Duration = Duration::from_secs(20);
@@ -168,7 +168,7 @@ fn a_lone_gateway_misses_peers_only_if_the_seeds_list_any() {
     run(async {
         let mut world = pods(1).await;
         assert!(!world.process(0).status().has_met_no_peer);
-        assert_eq!(world.process(0).mesh.metrics().dials, 0);
+        assert_eq!(world.process(0).mesh.counters().dials.get(), 0);
 
         publish(&world, SEED, &[0, 1]);
         world.pass(SOON).await;
@@ -358,12 +358,12 @@ fn replacements_do_not_miss_gateways_that_they_never_met() {
 fn the_address_of_a_gateway_that_said_goodbye_is_not_dialled() {
     run(async {
         let mut world = pods(2).await;
-        let dials = world.process(0).mesh.metrics().dials;
+        let dials = world.process(0).mesh.counters().dials.get();
         world.leave(1).await;
         publish(&world, SEED, &[0]);
 
         world.pass(3 * SOON).await;
-        assert_eq!(world.process(0).mesh.metrics().dials, dials);
+        assert_eq!(world.process(0).mesh.counters().dials.get(), dials);
     });
 }
 
@@ -391,14 +391,11 @@ fn another_mesh_that_reuses_an_address_is_neither_joined_nor_reported() {
 
             let stranger = start_without_gossip(&mut world, stranger);
             sleep(SOON).await;
+            let refused = &world.process(stranger).mesh.counters().handshakes_refused;
             assert!(
-                !world
-                    .process(stranger)
-                    .mesh
-                    .metrics()
-                    .handshakes_refused
+                LinkFailure::ALL
                     .iter()
-                    .all(|(_, count)| *count == 0)
+                    .any(|reason| refused.get(*reason) > 0)
             );
             for process in world.running() {
                 assert_eq!(process.linked(), []);

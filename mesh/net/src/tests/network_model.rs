@@ -60,7 +60,7 @@ async fn over_quic(case: Case, seed: u64) -> Propagation {
 
     let mut mean = Propagation { p50: 0.0, p99: 0.0 };
     for process in world.running() {
-        let delays = process.mesh.metrics().propagation_ms;
+        let delays = process.mesh.counters().propagation_ms.quantiles();
         mean.p50 += delays.p50 as f64 / GATEWAYS as f64;
         mean.p99 += delays.p99 as f64 / GATEWAYS as f64;
     }

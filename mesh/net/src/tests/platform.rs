@@ -216,11 +216,10 @@ impl Membership for VirtualMembership {
     fn serve(
         self: Arc<Self>,
         connection: Connection,
-        is_dialler: bool,
         _: ReplicaId,
     ) -> Task<Result<(), FrameError>> {
         Box::pin(async move {
-            let streams = if is_dialler {
+            let streams = if connection.side().is_client() {
                 connection.open_bi().await
             } else {
                 connection.accept_bi().await

@@ -214,16 +214,11 @@ impl Player {
         let Some(process) = &self.world.processes[who] else {
             return;
         };
-        let metrics = process.mesh.metrics();
-        self.played.stalled += metrics.restarts_stalled;
-        for (why, count) in metrics.dials_failed {
-            if why == LinkFailure::Duplicate {
-                self.played.duplicate_links += count;
-            } else if why == LinkFailure::TimedOut {
-                self.played.dials_timed_out += count;
-            }
-        }
-        self.played.new_replica_ids += metrics.new_replica_ids;
+        let counters = process.mesh.counters();
+        self.played.stalled += counters.restarts_stalled.get();
+        self.played.duplicate_links += counters.dials_failed.get(LinkFailure::Duplicate);
+        self.played.dials_timed_out += counters.dials_failed.get(LinkFailure::TimedOut);
+        self.played.new_replica_ids += counters.new_replica_ids.get();
     }
 
     /// Ends all faults. The paths keep their properties, but lose at most 1 % of the datagrams.

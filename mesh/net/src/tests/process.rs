@@ -218,10 +218,9 @@ impl Process {
     pub(super) fn linked(&self) -> Vec<(String, u64)> {
         let mut linked: Vec<_> = self
             .mesh
-            .metrics()
-            .links
-            .into_iter()
-            .map(|link| (link.name, link.age.as_millis() as u64))
+            .links()
+            .iter()
+            .map(|link| (link.name.clone(), link.age.as_millis() as u64))
             .collect();
         linked.sort();
         linked

@@ -41,7 +41,7 @@ async fn link_is_closed(world: &mut World, rogue: &Rogue) {
             world.process(0).linked().len() == 1
         })
         .await;
-    assert_eq!(world.process(0).mesh.metrics().frames_malformed, 1);
+    assert_eq!(world.process(0).mesh.counters().frames_malformed.get(), 1);
     assert!(world.place(1, 5));
     world.until("whole", SOON, World::has_converged).await;
 }
@@ -118,7 +118,7 @@ fn a_stream_that_ends_between_frames_does_not_close_the_link() {
         world.pass(Duration::from_secs(2)).await;
         assert_eq!(rogue.connection.close_reason(), None);
         assert_eq!(world.process(0).linked().len(), 2);
-        assert_eq!(world.process(0).mesh.metrics().frames_malformed, 0);
+        assert_eq!(world.process(0).mesh.counters().frames_malformed.get(), 0);
     });
 }
 
@@ -133,7 +133,15 @@ mod slow {
             let closed = timeout(Duration::from_secs(28_800), rogue.connection.closed());
             let error = closed.await.expect("the queue is bounded");
             assert_eq!(classify_error(&error), LinkFailure::Overloaded, "{error}");
-            assert_eq!(world.process(0).mesh.metrics().frames_dropped.control, 1);
+            assert_eq!(
+                world
+                    .process(0)
+                    .mesh
+                    .counters()
+                    .frames_dropped
+                    .get(Class::Control),
+                1
+            );
             assert!(world.place(1, 5));
             world
                 .until("the others are complete", SOON, World::has_converged)

@@ -224,14 +224,14 @@ impl World {
                 status.log_bytes <= (LOG_BYTES_MAX + FEED_LOG_BYTES_MAX) as u64,
                 "I9, seed {seed}: {status:?}"
             );
-            for link in process.mesh.metrics().links {
+            for link in process.mesh.links().iter() {
                 assert!(
                     link.queued_bytes <= QUEUED_BYTES_MAX as u64,
                     "I9, seed {seed}: {link:?}"
                 );
             }
             assert_eq!(
-                process.mesh.metrics().restarts_failed,
+                process.mesh.counters().restarts_failed.get(),
                 0,
                 "seed {seed}: a network failed"
             );
@@ -286,7 +286,7 @@ impl World {
         );
         for process in self.running() {
             let status = process.status();
-            let metrics = process.mesh.metrics();
+            let counters = process.mesh.counters();
             text += &format!(
                 "{} {:?} digest {:?} vector {} blocks {} repairing {} links {:?} members {} dials {} failed {:?} \
                  refused {:?} dropped {:?} new replica IDs {} stalled {}\n",
@@ -297,13 +297,13 @@ impl World {
                 status.blocks,
                 status.repairing,
                 process.linked(),
-                metrics.members_live,
-                metrics.dials,
-                metrics.dials_failed,
-                metrics.handshakes_refused,
-                metrics.frames_dropped,
-                metrics.new_replica_ids,
-                metrics.restarts_stalled,
+                counters.members_live.get(),
+                counters.dials.get(),
+                counters.dials_failed,
+                counters.handshakes_refused,
+                counters.frames_dropped,
+                counters.new_replica_ids.get(),
+                counters.restarts_stalled.get(),
             );
         }
         text

@@ -7,6 +7,7 @@ use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, ModelName, WorkerId};
 use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+use covey_mesh::class::Class;
 use covey_mesh::input::{Load, Local};
 use covey_mesh::status::Phase;
 use covey_mesh_net::derive_hash_key;
@@ -107,13 +108,13 @@ fn placements_reach_all_gateways_and_their_digests_are_equal() {
         all.iter().all(|g| reached(g) == 4_000)
     });
     wait_for("digests agree", || agree(&all));
-    let propagation = c.mesh.metrics().propagation_ms;
+    let propagation = c.mesh.counters().propagation_ms.quantiles();
     assert!(propagation.count >= 100, "{propagation:?}");
-    let metrics = c.mesh.metrics();
+    let counters = c.mesh.counters();
     assert!(
-        metrics.frames_in.push > 0
-            && metrics.frames_in.control > 0
-            && metrics.bytes_in.push > 4_000 * 8
+        counters.frames_in.get(Class::Push) > 0
+            && counters.frames_in.get(Class::Control) > 0
+            && counters.bytes_in.get(Class::Push) > 4_000 * 8
     );
     let is_complete = |gateway: &Gateway| {
         let peers = &gateway.mesh.status().peers;
@@ -224,12 +225,12 @@ fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
     };
     wait_for("refused on both sides", || refused(&a) && refused(&b));
     std::thread::sleep(Duration::from_secs(2));
-    let dials = b.mesh.metrics().dials;
+    let dials = b.mesh.counters().dials.get();
     assert!(
         dials <= 1 + started.elapsed().as_secs(),
         "a refused gateway backs off: {dials} dials"
     );
-    assert_eq!(a.mesh.metrics().members_live, 0);
+    assert_eq!(a.mesh.counters().members_live.get(), 0);
 }
 
 #[test]
@@ -253,7 +254,7 @@ fn two_meshes_that_were_started_separately_merge_when_they_are_linked() {
         all.iter().all(|gateway| reached(gateway) == 200) && agree(&all)
     });
     assert_eq!(
-        all.map(|gateway| gateway.mesh.metrics().new_replica_ids),
+        all.map(|gateway| gateway.mesh.counters().new_replica_ids.get()),
         [0; 3]
     );
 }

@@ -56,8 +56,7 @@ fn child_replica_id(gateway: &Gateway) -> Option<String> {
         peer.phase == Some(Phase::Clean) && peer.digest.is_some() && peer.digest == status.digest;
     let linked = gateway
         .mesh
-        .metrics()
-        .links
+        .links()
         .iter()
         .any(|link| link.replica_id == peer.replica_id);
     (equal && linked && gateway.linked() == ["child"]).then(|| peer.replica_id.clone())
@@ -72,7 +71,7 @@ fn a_killed_process_is_suspected_before_its_link_ends_and_is_a_clean_member_afte
         let mut now = None;
         wait_for("the child is a clean and live member", || {
             now = child_replica_id(&a);
-            now.is_some() && now != before && a.mesh.metrics().members_live == 1
+            now.is_some() && now != before && a.mesh.counters().members_live.get() == 1
         });
         before = now;
     };
@@ -80,7 +79,7 @@ fn a_killed_process_is_suspected_before_its_link_ends_and_is_a_clean_member_afte
     // The failure detector adapts to late heartbeats, so a busy machine can need several attempts.
     wait_for("a suspicion before the connection times out", || {
         start_and_kill();
-        wait_for("suspected", || a.mesh.metrics().members_live == 0);
+        wait_for("suspected", || a.mesh.counters().members_live.get() == 0);
         a.linked() == ["child"]
     });
 }

@@ -5,27 +5,11 @@ use std::time::Duration;
 
 use covey_crdt::hash::HashKey;
 use covey_mesh::status::Phase;
-use covey_mesh_net::{LinkFailure, NetSnapshot, StartError};
+use covey_mesh_net::{LinkFailure, StartError};
 
 use crate::support::{
     DEADLINE, Gateway, free_address, gateway, gateway_with, net, try_gateway, wait_for,
 };
-
-fn dials_failed(snapshot: &NetSnapshot, why: LinkFailure) -> u64 {
-    snapshot
-        .dials_failed
-        .iter()
-        .find(|(reason, _)| *reason == why)
-        .map_or(0, |(_, n)| *n)
-}
-
-fn refused(snapshot: &NetSnapshot, why: LinkFailure) -> u64 {
-    snapshot
-        .handshakes_refused
-        .iter()
-        .find(|(reason, _)| *reason == why)
-        .map_or(0, |(_, n)| *n)
-}
 
 #[test]
 fn three_gateways_with_one_seed_are_all_linked() {
@@ -39,9 +23,9 @@ fn three_gateways_with_one_seed_are_all_linked() {
     wait_for("all are live members", || {
         [&a, &b, &c]
             .iter()
-            .all(|g| g.mesh.metrics().members_live == 2)
+            .all(|g| g.mesh.counters().members_live.get() == 2)
     });
-    let rtt = a.mesh.metrics().quic_rtt_us;
+    let rtt = a.mesh.counters().quic_rtt_us.quantiles();
     assert!(rtt.count > 0 && rtt.p50 > 0);
 }
 
@@ -58,7 +42,7 @@ fn simultaneous_dials_result_in_one_link_per_pair() {
         })
         .collect();
     wait_for("all links have lasted for a second", || {
-        let mut links = all.iter().map(|gateway| gateway.mesh.metrics().links);
+        let mut links = all.iter().map(|gateway| gateway.mesh.links());
         links.all(|links| {
             links.len() == 3 && links.iter().all(|link| link.age > Duration::from_secs(1))
         })
@@ -72,8 +56,12 @@ fn another_secret_is_counted_by_both_sides_but_a_stranger_causes_no_refusal() {
     other.secret = std::sync::Arc::from([7u8; 32]);
     let b = gateway_with("b", other);
     wait_for("both count it", || {
-        dials_failed(&b.mesh.metrics(), LinkFailure::Secret) >= 2
-            && refused(&a.mesh.metrics(), LinkFailure::Secret) >= 2
+        b.mesh.counters().dials_failed.get(LinkFailure::Secret) >= 2
+            && a.mesh
+                .counters()
+                .handshakes_refused
+                .get(LinkFailure::Secret)
+                >= 2
     });
     assert!(a.linked().is_empty() && b.linked().is_empty());
     assert_eq!(a.mesh.refusals(), []);
@@ -91,10 +79,14 @@ fn another_hash_key_is_not_reported_as_another_secret() {
     })
     .expect("starts");
     wait_for("both count a mismatch", || {
-        dials_failed(&b.mesh.metrics(), LinkFailure::Mismatch) >= 1
-            && refused(&a.mesh.metrics(), LinkFailure::Mismatch) >= 1
+        b.mesh.counters().dials_failed.get(LinkFailure::Mismatch) >= 1
+            && a.mesh
+                .counters()
+                .handshakes_refused
+                .get(LinkFailure::Mismatch)
+                >= 1
     });
-    assert_eq!(dials_failed(&b.mesh.metrics(), LinkFailure::Secret), 0);
+    assert_eq!(b.mesh.counters().dials_failed.get(LinkFailure::Secret), 0);
     for mesh in [&a.mesh, &b.mesh] {
         assert_eq!(mesh.refusals()[0].1, covey_mesh_net::RefusalCause::HashKey);
     }
@@ -118,7 +110,7 @@ fn a_seed_that_leads_to_this_gateway_is_dialled_again() {
     std::thread::spawn(move || forward(&near_in, &far_out, inside));
     std::thread::spawn(move || forward(&far, &relay, inside));
     wait_for("the gateway reaches itself twice", || {
-        dials_failed(&a.mesh.metrics(), LinkFailure::OwnAddress) >= 2
+        a.mesh.counters().dials_failed.get(LinkFailure::OwnAddress) >= 2
     });
     assert!(a.linked().is_empty());
     wait_for("it is clean without peers", || {
@@ -140,7 +132,7 @@ fn own_addresses_among_the_seeds_are_never_dialled() {
     own.listen = port;
     let a = gateway_with("a", own);
     std::thread::sleep(Duration::from_millis(500));
-    assert_eq!(a.mesh.metrics().dials, 0);
+    assert_eq!(a.mesh.counters().dials.get(), 0);
     wait_for("it is clean without peers", || {
         a.mesh.status().phase == Phase::Clean
     });
@@ -179,7 +171,9 @@ fn a_gateway_that_leaves_is_unlinked_and_is_linked_again_after_its_restart() {
         a.linked() == ["b"] && b.linked() == ["a"]
     });
     assert_ne!(b.mesh.replica_id(), first_replica_id);
-    wait_for("a member again", || a.mesh.metrics().members_live == 1);
+    wait_for("a member again", || {
+        a.mesh.counters().members_live.get() == 1
+    });
 }
 
 #[test]
@@ -202,7 +196,7 @@ fn an_unresolvable_seed_is_counted_and_does_not_delay_the_others() {
     let b = gateway_with("b", mixed);
     wait_for("linked", || b.linked() == ["a"]);
     wait_for("counted", || {
-        dials_failed(&b.mesh.metrics(), LinkFailure::Resolve) >= 1
+        b.mesh.counters().dials_failed.get(LinkFailure::Resolve) >= 1
     });
 }
 
@@ -217,7 +211,7 @@ fn two_gateways_with_the_same_name_report_it_and_both_work() {
     });
     wait_for("all are live members", || {
         all.iter()
-            .all(|gateway| gateway.mesh.metrics().members_live == 2)
+            .all(|gateway| gateway.mesh.counters().members_live.get() == 2)
     });
     wait_for("both report it", || {
         a.mesh.status().shares_name && b.mesh.status().shares_name

@@ -25,17 +25,14 @@ fn after_a_panic_the_next_thread_is_linked_again() {
     wait_for("linked again", || {
         b.linked() == ["a"]
             && a.mesh
-                .metrics()
-                .links
+                .links()
                 .iter()
                 .any(|link| link.replica_id == b.mesh.replica_id().to_string())
     });
-    assert_eq!(b.mesh.metrics().restarts_panicked, 1);
+    assert_eq!(b.mesh.counters().restarts_panicked.get(), 1);
     assert_eq!(b.seen.replica_ids.lock().len(), 2);
     assert!(b.mesh.submit(load("w")));
-    wait_for("the peer has one link", || {
-        a.mesh.metrics().links.len() == 1
-    });
+    wait_for("the peer has one link", || a.mesh.links().len() == 1);
 }
 
 #[test]
@@ -68,7 +65,7 @@ fn a_stalled_thread_is_replaced_and_publishes_nothing_afterwards() {
         "the old host must not publish"
     );
     wait_for("each replaced thread is counted as stalled", || {
-        b.mesh.metrics().restarts_stalled + 1 == b.seen.replica_ids.lock().len() as u64
+        b.mesh.counters().restarts_stalled.get() + 1 == b.seen.replica_ids.lock().len() as u64
     });
 }
 
@@ -93,7 +90,7 @@ fn request_threads_never_wait_for_a_stalled_mesh_thread() {
     let refused = requests.join().expect("no panic");
     drop(stall);
     assert!(refused > 0, "the queue is bounded");
-    assert_eq!(mesh.metrics().commands_dropped, refused);
+    assert_eq!(mesh.counters().commands_dropped.get(), refused);
     wait_for("the stall ends and the queue has room", || {
         mesh.submit(load("w"))
     });
@@ -153,8 +150,7 @@ fn a_new_mesh_thread_still_reports_the_peers_that_it_cannot_reach() {
     let b = gateway("b", &[a.address()]);
     wait_for("a lasting link", || {
         b.mesh
-            .metrics()
-            .links
+            .links()
             .iter()
             .any(|link| link.age > Duration::from_secs(1))
     });

@@ -133,9 +133,9 @@ fn are_unaffected(
     replica_ids: (covey_crdt::id::ReplicaId, covey_crdt::id::ReplicaId),
 ) {
     std::thread::sleep(Duration::from_millis(500));
-    let before = a.mesh.metrics();
+    let before = a.mesh.counters().membership_messages_in.get();
     wait_for("membership messages arrive", || {
-        a.mesh.metrics().membership_messages_in > before.membership_messages_in + 2
+        a.mesh.counters().membership_messages_in.get() > before + 2
     });
     assert_eq!((a.mesh.replica_id(), b.mesh.replica_id()), replica_ids);
     assert_eq!(
@@ -143,12 +143,12 @@ fn are_unaffected(
         (vec!["b".to_owned()], vec!["a".to_owned()])
     );
     for gateway in [a, b] {
-        let metrics = gateway.mesh.metrics();
+        let counters = gateway.mesh.counters();
         assert_eq!(
             (
-                metrics.frames_malformed,
-                metrics.membership_refused,
-                metrics.restarts_panicked
+                counters.frames_malformed.get(),
+                counters.membership_refused.get(),
+                counters.restarts_panicked.get()
             ),
             (0, 0, 0)
         );

@@ -138,10 +138,9 @@ impl Gateway {
     pub(crate) fn linked(&self) -> Vec<String> {
         let mut names: Vec<String> = self
             .mesh
-            .metrics()
-            .links
-            .into_iter()
-            .map(|link| link.name)
+            .links()
+            .iter()
+            .map(|link| link.name.clone())
             .collect();
         names.sort();
         names

@@ -6,32 +6,32 @@
 use std::fmt::Error;
 
 use covey_mesh::class::Class;
-use covey_mesh_net::{ByClass, NetSnapshot, Quantiles, SavedState};
+use covey_mesh_net::{ClassCounter, LinkFailure, NetCounters, Quantiles, SavedState};
 
 use crate::telemetry::page::{Page, seconds};
 
 /// Writes mesh latency, restarts and queue drops, followed by the traffic and membership metrics.
-pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
+pub(super) fn write(page: &mut Page<'_>, net: &NetCounters) -> Result<(), Error> {
     quantiles(
         page,
         "covey_mesh_propagation_quantile_seconds",
         "Op propagation delay quantiles since the process started",
-        &net.propagation_ms,
+        &net.propagation_ms.quantiles(),
         |ms| ms as f64 / 1e3,
     )?;
     quantiles(
         page,
         "covey_mesh_quic_rtt_seconds",
         "Round-trip time quantiles across all peer connections",
-        &net.quic_rtt_us,
+        &net.quic_rtt_us.quantiles(),
         seconds,
     )?;
 
     let restarts = [
-        ("panicked", net.restarts_panicked),
-        ("stalled", net.restarts_stalled),
-        ("new_replica_id", net.new_replica_ids),
-        ("failed", net.restarts_failed),
+        ("panicked", net.restarts_panicked.get()),
+        ("stalled", net.restarts_stalled.get()),
+        ("new_replica_id", net.new_replica_ids.get()),
+        ("failed", net.restarts_failed.get()),
     ];
     page.counters(
         "covey_mesh_restarts",
@@ -47,7 +47,7 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
         "queue",
         dropped
             .into_iter()
-            .chain([("commands", net.commands_dropped)]),
+            .chain([("commands", net.commands_dropped.get())]),
     )?;
 
     traffic(page, net)?;
@@ -55,7 +55,7 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
 }
 
 /// Writes frame and byte counts, and the results of connection attempts.
-fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
+fn traffic(page: &mut Page<'_>, net: &NetCounters) -> Result<(), Error> {
     by_class(
         page,
         "covey_mesh_frames_sent",
@@ -83,23 +83,19 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     page.counter(
         "covey_mesh_frames_malformed",
         "Connections closed because of a malformed frame",
-        net.frames_malformed,
+        net.frames_malformed.get(),
     )?;
 
-    page.counter("covey_mesh_dials", "Connection attempts", net.dials)?;
+    page.counter("covey_mesh_dials", "Connection attempts", net.dials.get())?;
     page.counters(
         "covey_mesh_dials_failed",
         "Failed connection attempts, by reason",
         "reason",
-        net.dials_failed
-            .iter()
-            .map(|(reason, count)| (reason.name(), *count)),
+        LinkFailure::ALL.map(|reason| (reason.name(), net.dials_failed.get(reason))),
     )?;
 
-    let refused = net
-        .handshakes_refused
-        .iter()
-        .map(|(reason, count)| (reason.name(), *count));
+    let refused =
+        LinkFailure::ALL.map(|reason| (reason.name(), net.handshakes_refused.get(reason)));
     page.counters(
         "covey_mesh_handshakes_refused",
         "Failed incoming handshakes, by reason",
@@ -109,7 +105,7 @@ fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     page.counter(
         "covey_mesh_handshakes_ignored",
         "Incoming handshakes ignored because too many were in progress",
-        net.handshakes_ignored,
+        net.handshakes_ignored.get(),
     )
 }
 
@@ -130,21 +126,21 @@ pub(super) fn saved_state(page: &mut Page<'_>, saved: &SavedState) -> Result<(),
 }
 
 /// Writes metrics about the membership protocol, which tracks the gateways that are alive.
-fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
+fn membership(page: &mut Page<'_>, net: &NetCounters) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_members_live",
         "Peers that are connected and not suspected of having failed",
-        net.members_live as f64,
+        net.members_live.get() as f64,
     )?;
     page.counter(
         "covey_mesh_membership_restarts",
         "Membership protocol restarts",
-        net.membership_restarts,
+        net.membership_restarts.get(),
     )?;
 
     let messages = [
-        ("sent", net.membership_messages_out),
-        ("received", net.membership_messages_in),
+        ("sent", net.membership_messages_out.get()),
+        ("received", net.membership_messages_in.get()),
     ];
     page.counters(
         "covey_mesh_membership_messages",
@@ -155,12 +151,12 @@ fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
     page.counter(
         "covey_mesh_membership_sent_bytes",
         "Bytes of membership messages sent",
-        net.membership_bytes_out,
+        net.membership_bytes_out.get(),
     )?;
     page.counter(
         "covey_mesh_membership_refused",
         "Invalid membership messages received",
-        net.membership_refused,
+        net.membership_refused.get(),
     )
 }
 
@@ -169,7 +165,7 @@ fn by_class(
     page: &mut Page<'_>,
     name: &'static str,
     help: &str,
-    counts: &ByClass,
+    counts: &ClassCounter,
 ) -> Result<(), Error> {
     page.counters(
         name,

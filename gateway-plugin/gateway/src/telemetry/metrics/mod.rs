@@ -81,7 +81,6 @@ fn write_mesh(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
     let covey = &scrape.covey;
     let router = covey.router();
     let status_age = covey.mesh().heartbeat_age();
-    let net = covey.mesh().metrics();
 
     page.gauge(
         "covey_mesh_enabled",
@@ -89,7 +88,7 @@ fn write_mesh(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
         page::flag(router.config().mesh.net.is_some()),
     )?;
     mesh::write(page, &scrape.status, status_age, scrape.snapshot.as_deref())?;
-    peers::write(page, &scrape.status, &net.links, status_age)?;
+    peers::write(page, &scrape.status, &covey.mesh().links(), status_age)?;
     zones::round_trips(page, &scrape.status, status_age)?;
 
     // The first gateway in the view is this one.
@@ -107,7 +106,7 @@ fn write_mesh(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
     if router.config().mesh.state.is_some() {
         driver::saved_state(page, &covey.mesh().saved_state())?;
     }
-    driver::write(page, &net)
+    driver::write(page, covey.mesh().counters())
 }
 
 /// Converts OpenMetrics text to the classic Prometheus format, in which a counter's `HELP` and `TYPE` lines include the

@@ -78,7 +78,6 @@ impl Membership for Service {
     fn serve(
         self: Arc<Self>,
         connection: Connection,
-        is_dialler: bool,
         peer: ReplicaId,
     ) -> Task<Result<(), FrameError>> {
         Box::pin(async move {
@@ -86,7 +85,6 @@ impl Membership for Service {
                 &self.tunnel,
                 &self.config.counters,
                 &connection,
-                is_dialler,
                 tunnel_address(peer),
             )
             .await

@@ -35,7 +35,6 @@ pub(crate) trait Membership: fmt::Debug + Send + Sync {
     fn serve(
         self: Arc<Self>,
         connection: Connection,
-        is_dialler: bool,
         peer: ReplicaId,
     ) -> Task<Result<(), FrameError>>;
 }

@@ -48,23 +48,13 @@ struct Routes {
 }
 
 /// The transport that chitchat runs on.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Tunnel {
     routes: Arc<Mutex<Routes>>,
     /// Notified for each new connection.
     pub(super) connected: Arc<Notify>,
     /// The address of chitchat's socket, which changes when chitchat restarts.
     chitchat: Arc<watch::Sender<Option<SocketAddr>>>,
-}
-
-impl Default for Tunnel {
-    fn default() -> Self {
-        Self {
-            routes: Arc::default(),
-            connected: Arc::default(),
-            chitchat: Arc::new(watch::Sender::new(None)),
-        }
-    }
 }
 
 impl Tunnel {
@@ -172,9 +162,9 @@ pub(super) async fn forward(
     tunnel: &Tunnel,
     counters: &NetCounters,
     connection: &Connection,
-    is_dialler: bool,
     peer: SocketAddr,
 ) -> Result<(), FrameError> {
+    let is_dialler = connection.side().is_client();
     let (mut send, mut recv) = if is_dialler {
         connection.open_bi().await?
     } else {
