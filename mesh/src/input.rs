@@ -67,10 +67,10 @@ impl MonoTime {
         self.us.saturating_sub(earlier.us) / 1_000
     }
 
-    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later.
+    /// Returns the time since `earlier` in whole milliseconds, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
-        Duration::from_micros(self.us.saturating_sub(earlier.us))
+        Duration::from_millis(self.since_ms(earlier))
     }
 }
 

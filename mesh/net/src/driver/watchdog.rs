@@ -96,7 +96,7 @@ impl Watchdog {
             let pause = self.next_pause(running.as_ref(), was_woken);
             thread::park_timeout(pause);
             let now = self.shared.platform.mono();
-            let slept = now.since(parked_at);
+            let slept = Duration::from_micros(now.us.saturating_sub(parked_at.us));
             was_woken = slept < pause;
             if let Some(run) = &mut running {
                 run.record_sleep(pause, slept, now);

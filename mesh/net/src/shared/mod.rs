@@ -120,8 +120,8 @@ impl ThreadState {
 
     /// Returns the time since the last heartbeat.
     pub(crate) fn heartbeat_age(&self, now: MonoTime) -> Duration {
-        let us = self.heartbeat_us.load(Ordering::Acquire);
-        now.since(MonoTime { us })
+        let heartbeat_us = self.heartbeat_us.load(Ordering::Acquire);
+        Duration::from_micros(now.us.saturating_sub(heartbeat_us))
     }
 
     /// Marks the thread as replaced. It must not change shared state from now on.

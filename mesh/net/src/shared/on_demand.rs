@@ -50,7 +50,7 @@ impl<T> OnDemand<T> {
 
     /// Returns whether the last value is more than `age_max` old.
     pub(crate) fn is_stale(&self, age_max: Duration, now: MonoTime) -> bool {
-        self.last.load().at.is_none_or(|at| now.since(at) > age_max)
+        self.last.load().at.is_none_or(|at| at + age_max < now)
     }
 
     /// Requests a new value. Returns `true` if the mesh thread must be woken, `false` if a request is already waiting.
