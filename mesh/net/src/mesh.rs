@@ -8,27 +8,29 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_crdt::id::{GatewayName, ReplicaId};
-use covey_mesh::input::{Local, MonoTime};
+use covey_mesh::input::Local;
 use covey_mesh::inspection::{Page, Query};
 use covey_mesh::node::Node;
 use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
 use tokio::time::timeout;
 
-use crate::addresses::Addresses;
-use crate::metrics::{NetSnapshot, SavedState};
-use crate::on_request::OnDemand;
-use crate::own_address::OwnAddress;
-use crate::queries::{QUERY_TIMEOUT, QueryError};
-use crate::questions::Question;
-use crate::refusals::RefusalCause;
-use crate::secrets::Secrets;
+use crate::authentication::secrets::Secrets;
+use crate::discovery::addresses::Addresses;
+use crate::discovery::own_address::OwnAddress;
+use crate::discovery::refusals::RefusalCause;
+use crate::shared::inspection_queue::{QUERY_TIMEOUT, QueryError};
+use crate::shared::on_demand::OnDemand;
+use crate::shared::peer_rpc::Question;
 use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
+use crate::statistics::counters::NetCounters;
+use crate::statistics::link_snapshot::LinkSnapshot;
+use crate::statistics::saved_state::SavedState;
 
 /// Reading a cached status that is older than this triggers a refresh.
-const STATUS_AGE_MS: u64 = 250;
+const STATUS_AGE_MAX: Duration = Duration::from_millis(250);
 /// The mesh-wide view costs more to build than the status, so it is cached for longer.
-const VIEW_AGE_MS: u64 = 1_000;
+const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Stops the mesh when the last handle is dropped.
@@ -94,14 +96,14 @@ impl Mesh {
     /// Returns the cached status, and triggers a background refresh if it is more than 250 ms old.
     #[must_use]
     pub fn status(&self) -> Arc<Status> {
-        self.cached(STATUS_AGE_MS, |thread| &thread.status)
+        self.cached(STATUS_AGE_MAX, |thread| &thread.status)
     }
 
     /// Returns the cached view of the whole mesh, and triggers a background refresh if it is more than 1 s old. The
     /// view is empty until the first refresh completes.
     #[must_use]
     pub fn view(&self) -> Arc<MeshView> {
-        self.cached(VIEW_AGE_MS, |thread| &thread.view)
+        self.cached(VIEW_AGE_MAX, |thread| &thread.view)
     }
 
     /// Waits for an up-to-date status. Falls back to the cached status after [`QUERY_TIMEOUT`].
@@ -126,15 +128,12 @@ impl Mesh {
     }
 
     /// Returns a cached value immediately, and asks the mesh thread to rebuild it if it is stale.
-    fn cached<T>(&self, age_ms_max: u64, field: impl Fn(&ThreadState) -> &OnDemand<T>) -> Arc<T> {
+    fn cached<T>(&self, age_max: Duration, field: impl Fn(&ThreadState) -> &OnDemand<T>) -> Arc<T> {
         let shared = self.shared();
         let thread = shared.current.load();
         let value = field(&thread);
 
-        let oldest = MonoTime {
-            us: shared.platform.mono().us.saturating_sub(age_ms_max * 1_000),
-        };
-        if value.is_older_than(oldest) && value.request() {
+        if value.is_stale(age_max, shared.platform.mono()) && value.request() {
             shared.wake.notify_one();
         }
         value.last()
@@ -145,7 +144,7 @@ impl Mesh {
     /// # Errors
     /// [`QueryError`] if too many queries are waiting or the mesh thread does not reply in time.
     pub async fn inspect(&self, query: Query) -> Result<Page, QueryError> {
-        let page = self.shared().queries.submit(query)?;
+        let page = self.shared().inspections.submit(query)?;
         self.shared().wake.notify_one();
         match timeout(QUERY_TIMEOUT, page).await {
             Ok(Ok(page)) => Ok(page),
@@ -155,13 +154,13 @@ impl Mesh {
 
     /// Sends an application-defined question, which must be smaller than 128 KiB, to all connected peers. Returns each
     /// peer's name and response, with `None` for peers that do not respond within a second.
-    pub async fn query_peers(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
-        self.shared().questions.broadcast(question).await
+    pub async fn ask_peers(&self, question: &[u8]) -> Vec<(GatewayName, Option<Bytes>)> {
+        self.shared().peer_rpc.broadcast(question).await
     }
 
-    /// Waits for the next question that a peer sends with [`Self::query_peers`].
+    /// Waits for the next question that a peer sends with [`Self::ask_peers`].
     pub async fn question(&self) -> Question {
-        self.shared().questions.next().await
+        self.shared().peer_rpc.next().await
     }
 
     /// Runs `hook` on the mesh thread. Tests use this to inject panics and stalls.
@@ -173,7 +172,7 @@ impl Mesh {
         &self,
         hook: impl FnOnce(&mut Node) + Send + 'static,
     ) -> Result<(), QueryError> {
-        self.shared().queries.submit_hook(Box::new(hook))?;
+        self.shared().inspections.submit_hook(Box::new(hook))?;
         self.shared().wake.notify_one();
         Ok(())
     }
@@ -195,21 +194,25 @@ impl Mesh {
         shared.current.load().heartbeat_age(shared.platform.mono())
     }
 
-    /// Returns the driver's counters and per-connection statistics.
+    /// Returns the driver's live counters.
     #[must_use]
-    pub fn metrics(&self) -> NetSnapshot {
-        let shared = self.shared();
-        shared
-            .counters
-            .snapshot(shared.current.load().links.load().to_vec())
+    pub fn counters(&self) -> &NetCounters {
+        &self.shared().counters
+    }
+
+    /// Returns the statistics of each link, as of the mesh thread's last round of link maintenance.
+    #[must_use]
+    pub fn links(&self) -> Arc<Vec<LinkSnapshot>> {
+        self.shared().current.load().links.load_full()
     }
 
     /// Returns the peers that recently refused this gateway or were refused by it, each with the cause.
     #[must_use]
     pub fn refusals(&self) -> Vec<(SocketAddr, RefusalCause)> {
         let shared = self.shared();
-        let links = shared.current.load().links.load_full();
-        shared.refusals.current(&links, shared.platform.mono())
+        shared
+            .refusals
+            .current(&self.links(), shared.platform.mono())
     }
 
     /// Replaces the secrets. New connections use them within 250 ms. An existing connection stays open only if its peer

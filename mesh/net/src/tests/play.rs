@@ -10,7 +10,7 @@ use super::rng::SeededRng;
 use super::script::{Event, Fault, HEALED, Script};
 use super::socket::Gates;
 use super::world::{World, address, gateway, probe};
-use crate::metrics::LinkFailure;
+use crate::statistics::link_failure::LinkFailure;
 
 /// Limit for convergence after the last fault. QUIC closes the connection with a dead peer after 3 s, the backoff of
 /// the next dial is up to 5 s, and a dirty replica drops its targets after 5 s (P6).
@@ -214,16 +214,11 @@ impl Player {
         let Some(process) = &self.world.processes[who] else {
             return;
         };
-        let metrics = process.mesh.metrics();
-        self.played.stalled += metrics.restarts_stalled;
-        for (why, count) in metrics.dials_failed {
-            if why == LinkFailure::Duplicate {
-                self.played.duplicate_links += count;
-            } else if why == LinkFailure::TimedOut {
-                self.played.dials_timed_out += count;
-            }
-        }
-        self.played.new_replica_ids += metrics.new_replica_ids;
+        let counters = process.mesh.counters();
+        self.played.stalled += counters.restarts_stalled.get();
+        self.played.duplicate_links += counters.dials_failed.get(LinkFailure::Duplicate);
+        self.played.dials_timed_out += counters.dials_failed.get(LinkFailure::TimedOut);
+        self.played.new_replica_ids += counters.new_replica_ids.get();
     }
 
     /// Ends all faults. The paths keep their properties, but lose at most 1 % of the datagrams.
