@@ -17,7 +17,7 @@
 //!   is the worker's *feed*.
 //! - An *incarnation* is one lifetime of a worker's cache. An engine restart begins a new incarnation without coverage.
 //!
-//! Labels such as I9, P2 and R5 refer to the numbered invariants and rules in Covey's protocol documentation.
+//! Labels such as I9, P2 and R5 refer to the numbered invariants and rules in Covey's `mesh/PROTOCOL.md`.
 //!
 //! # Where to start
 //!

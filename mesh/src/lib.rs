@@ -35,7 +35,7 @@
 //! A gateway occasionally has to switch to a new replica ID; [`output::NewReplicaId`] lists the reasons. Local events
 //! that arrive during the switch take effect under the new ID.
 //!
-//! Labels such as I9, P4 and R7 refer to the numbered invariants and rules in `gateway-plugin/docs/protocol.md`.
+//! Labels such as I9, P4 and R7 refer to the numbered invariants and rules in `mesh/PROTOCOL.md`.
 
 mod bulk;
 pub mod class;

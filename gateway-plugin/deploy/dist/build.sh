@@ -25,7 +25,7 @@ fi
 write_archive() {
   mkdir "$out/$name"
   cp -r "$out/bin" "$out/THIRD-PARTY-LICENSES.txt" "$out/$name"
-  tar -c ./*.md LICENSE sim/scenarios/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
+  tar -c ./*.md mesh/PROTOCOL.md LICENSE sim/scenarios/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
     gateway-plugin/deploy/{Containerfile,compose,helm,systemd/covey.service} | tar -x -C "$out/$name"
 
   # The image's non-root user must be able to run the binary, regardless of the builder's umask.

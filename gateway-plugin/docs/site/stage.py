@@ -13,6 +13,7 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parents[1]
 OUT = ROOT / "target/site-pages"
+PAGES = [*DOCS.glob("*.md"), *ROOT.glob("*.md"), ROOT / "mesh/PROTOCOL.md"]
 IMAGES = {".png", ".svg"}
 
 
@@ -80,7 +81,7 @@ def markdown(path, page):
 
 def stage(path):
     """Writes a file or folder and all that it links to. Returns its new path."""
-    if path.suffix == ".md" and path.parent in (DOCS, ROOT):
+    if path in PAGES:
         staged = OUT / path.name.lower()
     else:
         # MkDocs skips names that start with a dot.
@@ -95,6 +96,6 @@ def stage(path):
 
 
 shutil.rmtree(OUT, ignore_errors=True)
-for original in [*DOCS.glob("*.md"), *ROOT.glob("*.md")]:
+for original in PAGES:
     stage(original)
 shutil.copy(DOCS / "site/style.css", OUT)

@@ -1,7 +1,7 @@
 //! Mutants: deliberate protocol bugs for mutation testing. They show that the checkers notice when a rule is broken.
 //!
 //! Each mutant is a named switch in the protocol code that disables one rule and leaves its fallbacks intact. Labels
-//! such as P1 and R5 refer to the numbered rules in `gateway-plugin/docs/protocol.md`.
+//! such as P1 and R5 refer to the numbered rules in `mesh/PROTOCOL.md`.
 
 use crate::compare::{Method, Twin};
 

@@ -69,7 +69,7 @@ pub(crate) fn check_healing(gateways: u64, cut_s: u64) {
         );
 
         // That time covers only the updates from before the cut ended, so check the later ones too. A repair and the
-        // pull that follows it both carry those, which takes longer on the thinnest links (see `docs/protocol.md`).
+        // pull that follows it both carry those, which takes longer on the thinnest links (see `mesh/PROTOCOL.md`).
         let needs_repair = cut_s * 1_000 > LOG_AGE_MS;
         if needs_repair && factor < 2.0 {
             return;

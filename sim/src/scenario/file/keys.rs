@@ -79,9 +79,9 @@ pub(super) struct Keys {
     /// Also [checks the protocol's invariants](simulator.md#check-the-invariants) in every run whose method uses the mesh.
     /// The results stay the same. Default: `false`.
     pub(super) check: bool,
-    /// Runs a [protocol test](protocol.md#protocol-checks): one checked run without clients, which measures only the
-    /// mesh. The gateways generate 1,200 cache updates per minute, and all times count from when they start. Default:
-    /// `false`.
+    /// Runs a [protocol test](../../mesh/PROTOCOL.md#protocol-checks): one checked run without clients, which measures
+    /// only the mesh. The gateways generate 1,200 cache updates per minute, and all times count from when they start.
+    /// Default: `false`.
     pub(super) protocol_test: bool,
     /// Sets any field of the simulator's [`Plan`](../../sim/src/scenario/mod.rs) directly. `events` accepts any
     /// [`Fault`](../../sim/src/scenario/fault.rs). Times in this table count from when the gateways start, 10 s before

@@ -1,5 +1,5 @@
-//! Runs the commands in the documents at the top level and in `gateway-plugin/docs`, and checks their configurations
-//! and links.
+//! Runs the commands in the documents at the top level, in `gateway-plugin/docs` and in `mesh/PROTOCOL.md`, and checks
+//! their configurations and links.
 //!
 //! - Blocks marked `sh` are commands. All blocks of a page run once, in one shell and in an empty directory.
 //! - A block marked `text` directly after commands is their output: they must print each of its lines. A line
@@ -84,6 +84,7 @@ fn pages() -> Vec<PathBuf> {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|kind| kind == "md"))
         .collect();
+    pages.push(repository().join("mesh/PROTOCOL.md"));
     pages.sort();
     pages
 }
