@@ -1,7 +1,10 @@
 //! Switches for mutation testing. A *mutant* is a deliberate protocol bug that the simulator must detect.
 //!
-//! Mutants can be activated only in builds with the `mutants` feature. In all other builds, [`is_active`] compiles to
-//! `false`.
+//! Every call to [`is_active`], in this crate or another, marks one such bug. **When you read the code, take the call
+//! as `false`.** It compiles to that without the `mutants` feature, which release builds of the gateway refuse.
+//!
+//! `make mutants` activates one mutant at a time, and expects a simulation to fail. This shows that the checks would
+//! notice if the rule at that place were broken. `sim/src/check/mutant.rs` lists the mutants and what exposes each.
 
 use std::cell::Cell;
 

@@ -32,8 +32,6 @@
 //! timestamp for different chains (P16). Segments are therefore keyed by timestamp and by the tip's path ID. To keep
 //! the representation canonical, there is one segment per branch, and shared blocks belong to the segment with the
 //! largest path ID.
-//!
-//! The `mutant::is_active` branches are deliberate bugs for mutation testing, and are compiled out of gateways.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
