@@ -4,6 +4,65 @@
 //! regardless of order and duplicates, because all state merges by a [lattice join](lattice). The crate is
 //! deterministic: it has no I/O, clock, randomness, async code or logging.
 //!
+//! # Example
+//!
+//! Three prompts are sent to a worker whose cache has room for only two. Two replicas learn of these placements in
+//! opposite orders. A plain LRU cache would evict whichever arrived first, so the replicas would disagree. Here, both
+//! make the same *capacity cut*: they evict the prompt with the oldest timestamp.
+//!
+//! ```
+//! # use std::sync::Arc;
+//! # use covey_crdt::hash::BlockHash;
+//! # use covey_crdt::id::{BootId, Incarnation, ModelName, ReplicaId, WorkerId};
+//! # use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+//! # use covey_crdt::replica::Replica;
+//! # use covey_crdt::timestamp::{Hlc, Timestamp};
+//! # use covey_crdt::worker::WorkerRecord;
+//! // The worker's cache holds 64 tokens, which are four blocks of 16.
+//! let worker = WorkerId::new("worker-0", 0)?;
+//! let incarnation = Incarnation::unknown().next(BootId::new("first-boot")?);
+//! let record = WorkerRecord {
+//!     capacity_tokens: Some(64),
+//!     ..WorkerRecord::new(incarnation.clone())
+//! };
+//! let keyspace = Keyspace::new(ModelName::new("llama")?, Unit::Tokens, 16, HashKeyId(0));
+//! let keyspace = Arc::new(keyspace.unwrap());
+//!
+//! // Each prompt has two blocks, and was sent to the worker at the given time in milliseconds.
+//! let oldest = ([BlockHash(10), BlockHash(11)], 1_000);
+//! let middle = ([BlockHash(20), BlockHash(21)], 2_000);
+//! let newest = ([BlockHash(30), BlockHash(31)], 3_000);
+//!
+//! let replica_after = |placements: [([BlockHash; 2], u64); 3]| {
+//!     let mut replica = Replica::default();
+//!     let _ = replica.merge_record(&worker, &record);
+//!
+//!     for (prompt, sent_at_ms) in placements {
+//!         let timestamp = Timestamp {
+//!             hlc: Hlc::new(sent_at_ms, 0),
+//!             replica_id: ReplicaId(1),
+//!         };
+//!         let (last_block, _) = replica.insert_chain(&prompt).unwrap();
+//!         let _ = replica.place(&worker, &keyspace, &incarnation, last_block, timestamp);
+//!         replica.release(last_block);
+//!     }
+//!     replica
+//! };
+//!
+//! let in_order = replica_after([oldest, middle, newest]);
+//! let reversed = replica_after([newest, middle, oldest]);
+//! assert_eq!(in_order.digest(), reversed.digest());
+//!
+//! for mut replica in [in_order, reversed] {
+//!     let cached_blocks = [oldest, middle, newest].map(|(prompt, _)| {
+//!         let (last_block, _) = replica.insert_chain(&prompt).unwrap();
+//!         replica.chains().covered_depth(last_block)
+//!     });
+//!     assert_eq!(cached_blocks, [0, 2, 2], "only the oldest prompt was evicted");
+//! }
+//! # Ok::<(), covey_crdt::id::NameError>(())
+//! ```
+//!
 //! # Terms
 //!
 //! - A prompt is divided into fixed-size *blocks*. Each block has a [chained hash](hash) that identifies the entire
