@@ -4,7 +4,7 @@
 //! embed Covey in a gateway, depend on `covey`, because this crate's API can change in any version. `covey` re-exports
 //! a few of these types. Their `#[doc(hidden)]` items are internal to this workspace.
 //!
-//! The modules form layers, and each imports only those below it. `ARCHITECTURE.md` shows their order.
+//! The modules form layers, and each imports only those below it. The crate's README shows their order.
 
 mod accuracy;
 pub mod bits;
