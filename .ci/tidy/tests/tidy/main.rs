@@ -115,12 +115,11 @@ fn no_files_import_each_other() {
     );
 }
 
-#[test]
-fn the_router_imports_only_downwards() {
-    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page exists");
-    let (_, section) = page
-        .split_once("## The router's layers")
-        .expect("the section exists");
+/// Checks the imports of the package in `folder` against the diagram under "Layers" in its README.
+fn assert_layered(folder: &str) {
+    let readme = root().join(folder).join("README.md");
+    let page = fs::read_to_string(readme).expect("the package has a README");
+    let (_, section) = page.split_once("## Layers").expect("the section exists");
     let diagram = section
         .split("```")
         .nth(1)
@@ -134,9 +133,24 @@ fn the_router_imports_only_downwards() {
         .map(|names| names.split(", ").collect())
         .collect();
     assert_none(
-        &imports::upward(&sources(), "gateway-plugin/router", &layers),
-        "imports against the layers in ARCHITECTURE.md; pass the parts that a function needs, or move the shared type down",
+        &imports::upward(&sources(), folder, &layers),
+        "imports against the layers in the package's README; pass the parts that a function needs, or move the shared type down",
     );
+}
+
+#[test]
+fn the_router_imports_only_downwards() {
+    assert_layered("gateway-plugin/router");
+}
+
+#[test]
+fn the_protocol_imports_only_downwards() {
+    assert_layered("mesh");
+}
+
+#[test]
+fn the_driver_imports_only_downwards() {
+    assert_layered("mesh/net");
 }
 
 #[test]
