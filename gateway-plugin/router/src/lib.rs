@@ -33,9 +33,7 @@ mod tests;
 mod tuning;
 pub mod workers;
 
-pub use self::accuracy::{
-    ERROR_BUCKETS_TOKENS, MissEvidence, MissesByCause, PredictionStats, Predictions,
-};
+pub use self::accuracy::{MissEvidence, MissesByCause};
 pub use self::clock::{Clock, IDLE_TICK, Instant, TICK, micros};
 pub use self::config::{
     Config, InvalidConfig, InvalidWorker, MeshSettings, Policy, ReuseSettings, Role, RoutingMode,

@@ -14,11 +14,11 @@ use covey_prompt::{Api, Object, PromptFormat, Request, Tenant, TokenizeError};
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 
-use crate::accuracy::PredictionStats;
 use crate::clock::{Clock, Instant};
 use crate::config::{Config, InvalidConfig, SharedConfig};
 use crate::engine::any_model;
 use crate::host::MeshHost;
+use crate::index::UnknownRule;
 use crate::mesh::{MeshEventCounters, MeshEventCounts, MeshLink, Subscriptions};
 use crate::probes::Probes;
 use crate::registers::Topic;
@@ -532,10 +532,10 @@ impl Router {
         self.mesh_events.snapshot()
     }
 
-    /// Returns the comparison of predicted and reported cached tokens.
+    /// Returns how many requests were routed without their worker's KV events, because `rule` is unknown.
     #[must_use]
-    pub fn predictions(&self) -> PredictionStats {
-        self.scorer.predictions.snapshot()
+    pub fn unknown_rule_requests(&self, rule: UnknownRule) -> u64 {
+        self.scorer.unknown_rule_requests(rule)
     }
 
     /// Returns the numbers of this gateway's pending prompts.

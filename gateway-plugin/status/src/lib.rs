@@ -78,7 +78,7 @@ pub use results::counts::QueueView;
 pub use results::view::{MissCauses, OUTCOMES, PhasesView, ResultsView, UnstablePrefix};
 pub use secret_problem::SecretProblem;
 pub use snapshot::*;
-pub use text::{phase_name, sync_state};
+pub use text::sync_state;
 pub use traffic::WorkerResults;
 pub use verdict::{SILENT_MS_MAX, Serving, ServingView, Verdict};
 pub use worker::{WorkerState, WorkerView};

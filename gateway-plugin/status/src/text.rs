@@ -43,15 +43,6 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// Returns the protocol's name for a replica's phase, as used in JSON and metric labels.
-pub const fn phase_name(phase: Phase) -> &'static str {
-    match phase {
-        Phase::Joining => "joining",
-        Phase::Clean => "clean",
-        Phase::Dirty => "dirty",
-    }
-}
-
 /// Describes a replica's phase to users, who need not know the protocol terms "clean" and "dirty".
 pub const fn sync_state(phase: Phase) -> &'static str {
     match phase {

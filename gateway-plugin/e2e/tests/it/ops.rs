@@ -21,36 +21,9 @@ const DASHBOARD: &str = include_str!("../../../ops/covey.grafana.json");
 
 /// Names of labels. Their values are closed enums, or names of peers, workers and known models.
 const LABELS: &[&str] = &[
-    "at",
-    "cause",
-    "class",
-    "direction",
-    "kind",
-    "le",
-    "model",
-    "outcome",
-    "part",
-    "peer",
-    "phase",
-    "place",
-    "probe",
-    "queue",
-    "reason",
-    "resource",
-    "result",
-    "role",
-    "severity",
-    "size",
-    "source",
-    "state",
-    "status",
-    "tenant",
-    "use",
-    "verdict",
-    "version",
-    "where",
-    "worker",
-    "zone",
+    "cause", "class", "kind", "le", "model", "outcome", "peer", "phase", "place", "probe", "queue",
+    "reason", "resource", "result", "role", "severity", "size", "source", "state", "status",
+    "tenant", "use", "verdict", "version", "where", "worker", "zone",
 ];
 
 /// Returns the metrics of a gateway that has a peer and has handled requests, when all series exist.
@@ -95,12 +68,10 @@ async fn metrics_with(wanted: &[&str]) -> String {
         two.page("/metrics").await
     };
     let awaited = [
-        "covey_mesh_converged 1",
+        "covey_mesh_verdict{verdict=\"converged\"} 1",
         "covey_incident_active{",
-        "covey_mesh_propagation_quantile_seconds{",
         "covey_mesh_peer_quic_rtt_seconds{",
-        "covey_mesh_peer_clock_offset_seconds{",
-        "covey_mesh_last_converged_timestamp_seconds ",
+        "covey_mesh_clock_ahead_seconds ",
         "covey_worker_incarnation{",
         "covey_worker_watermark_timestamp_seconds{",
     ];

@@ -27,9 +27,4 @@ impl Tokenizer {
     pub(super) const fn output_ids(&self, _: &str) -> Vec<u32> {
         match *self {}
     }
-
-    /// Returns the token cache size in bytes.
-    pub const fn cached_bytes(&self) -> usize {
-        match *self {}
-    }
 }

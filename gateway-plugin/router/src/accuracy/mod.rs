@@ -1,7 +1,6 @@
 //! Compares predicted cache hits with the index and with the engines' reports, across all workers.
 //!
 //! - `self_checks` tests whether the gateway's tokens match the KV events.
-//! - `predictions` counts prediction errors.
 //! - `miss_causes` tells new content from evicted, misrouted and lost content.
 //! - `curves` passes the placements of all gateways to their pools' cache curves.
 //!
@@ -9,10 +8,8 @@
 
 pub(crate) mod curves;
 mod miss_causes;
-mod predictions;
 mod self_checks;
 
 pub(crate) use self::miss_causes::{LastHolders, grid};
 pub use self::miss_causes::{MissEvidence, MissesByCause};
-pub use self::predictions::{ERROR_BUCKETS_TOKENS, PredictionStats, Predictions};
 pub(crate) use self::self_checks::{SelfCheck, SelfChecks};

@@ -320,18 +320,3 @@ pub struct TokenSettings {
     /// it.
     pub attention_chunks: BTreeMap<ModelName, NonZeroU32>,
 }
-
-impl TokenSettings {
-    /// Returns the total size of the tokenizers' caches, in bytes.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn cached_bytes(&self) -> usize {
-        // Several models can share a tokenizer.
-        let mut seen = BTreeSet::new();
-        let distinct = self
-            .tokenizers
-            .values()
-            .filter(|tokenizer| seen.insert(Arc::as_ptr(tokenizer)));
-        distinct.map(|tokenizer| tokenizer.cached_bytes()).sum()
-    }
-}

@@ -2,7 +2,6 @@
 
 use covey_prompt::{Request, Usage};
 
-use crate::accuracy::Predictions;
 use crate::clock::Instant;
 use crate::prediction::Observation;
 use crate::scoring::Decision;
@@ -33,7 +32,7 @@ impl Feedback<'_> {
     }
 
     /// Compares the reported cached tokens with the predicted ones.
-    pub(crate) fn record_cached(&self, predictions: &Predictions) {
+    pub(crate) fn record_cached(&self) {
         let prompt = &self.request.prompt;
         let cached = &self.decision.prediction;
         if !prompt.is_scorable {
@@ -63,7 +62,6 @@ impl Feedback<'_> {
             tenant: self.request.tenant.id,
         };
 
-        predictions.record(observation);
         self.worker.observe(observation, self.now);
 
         if let Some(reported_tokens) = reported_tokens

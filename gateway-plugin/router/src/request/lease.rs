@@ -881,7 +881,7 @@ impl Lease {
 
         // Some streams contain the cached tokens only at their end.
         if usage.cached_tokens.is_some() || end.is_delivered() {
-            feedback.record_cached(&self.dispatcher.scorer.predictions);
+            feedback.record_cached();
         }
     }
 

@@ -1,12 +1,15 @@
 //! [`Scorer`] holds the state that all comparisons of workers share.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use strum::EnumCount as _;
 
 use super::pending::PendingPrompts;
 use super::prefixes::Prefixes;
-use crate::accuracy::Predictions;
 use crate::clock::Clock;
 use crate::config::Policy;
+use crate::index::UnknownRule;
 use crate::mesh::MeshLink;
 use crate::workers::Fleet;
 
@@ -18,7 +21,8 @@ pub(crate) struct Scorer {
     pub(super) link: Arc<MeshLink>,
     pub(crate) pending: Arc<PendingPrompts>,
     pub(crate) prefixes: Arc<Prefixes>,
-    pub(crate) predictions: Predictions,
+    /// The number of requests routed to a worker whose KV events cannot be used, indexed by [`UnknownRule`].
+    unknown_rules: [AtomicU64; UnknownRule::COUNT],
 }
 
 impl Scorer {
@@ -36,8 +40,18 @@ impl Scorer {
             link,
             pending: Arc::default(),
             prefixes: Arc::new(Prefixes::new()),
-            predictions: Predictions::default(),
+            unknown_rules: Default::default(),
         }
+    }
+
+    /// Records a decision for a worker whose KV events cannot be used.
+    pub(super) fn count_unknown_rule(&self, rule: UnknownRule) {
+        self.unknown_rules[rule as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how many decisions [`Self::count_unknown_rule`] has recorded for `rule`.
+    pub(crate) fn unknown_rule_requests(&self, rule: UnknownRule) -> u64 {
+        self.unknown_rules[rule as usize].load(Ordering::Relaxed)
     }
 }
 

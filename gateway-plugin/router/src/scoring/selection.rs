@@ -364,7 +364,7 @@ impl<'a> Selection<'a> {
         let chosen = &ranking.chosen;
         let worker = workers.worker(chosen.worker);
         if let Some(unknown) = chosen.cached.stored.unknown {
-            scorer.predictions.count_unknown(unknown);
+            scorer.count_unknown_rule(unknown);
         }
 
         let hashing_time = Duration::from_micros(request.prompt.hashing_us);

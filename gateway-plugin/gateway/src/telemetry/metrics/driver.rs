@@ -1,32 +1,16 @@
-//! Metrics from the mesh's QUIC driver: latency, restarts, traffic, connections, membership and saved state.
+//! Metrics from the mesh's QUIC driver: restarts, traffic, connections and saved state.
 //!
-//! Gateways exchange *frames*, which are counted by traffic class, such as push or repair. An *op* is one update to the
-//! replicated coverage.
+//! Gateways exchange *frames*, which are counted by traffic class, such as push or repair.
 
 use std::fmt::Error;
 
 use covey_mesh::class::Class;
-use covey_mesh_net::{ByClass, NetSnapshot, Quantiles, SavedState};
+use covey_mesh_net::{NetSnapshot, SavedState};
 
-use crate::telemetry::page::{Page, seconds};
+use crate::telemetry::page::Page;
 
-/// Writes mesh latency, restarts and queue drops, followed by the traffic and membership metrics.
+/// Writes the restarts, queue drops, traffic and connections.
 pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
-    quantiles(
-        page,
-        "covey_mesh_propagation_quantile_seconds",
-        "Op propagation delay quantiles since the process started",
-        &net.propagation_ms,
-        |ms| ms as f64 / 1e3,
-    )?;
-    quantiles(
-        page,
-        "covey_mesh_quic_rtt_seconds",
-        "Round-trip time quantiles across all peer connections",
-        &net.quic_rtt_us,
-        seconds,
-    )?;
-
     let restarts = [
         ("panicked", net.restarts_panicked),
         ("stalled", net.restarts_stalled),
@@ -50,43 +34,23 @@ pub(super) fn write(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error>
             .chain([("commands", net.commands_dropped)]),
     )?;
 
-    traffic(page, net)?;
-    membership(page, net)
-}
-
-/// Writes frame and byte counts, and the results of connection attempts.
-fn traffic(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
-    by_class(
-        page,
-        "covey_mesh_frames_sent",
-        "Frames sent, by class",
-        &net.frames_out,
-    )?;
-    by_class(
-        page,
+    page.counters(
         "covey_mesh_sent_bytes",
         "Bytes sent in frames, by class",
-        &net.bytes_out,
-    )?;
-    by_class(
-        page,
-        "covey_mesh_frames_received",
-        "Frames received, by class",
-        &net.frames_in,
-    )?;
-    by_class(
-        page,
-        "covey_mesh_received_bytes",
-        "Bytes received in frames, by class",
-        &net.bytes_in,
-    )?;
-    page.counter(
-        "covey_mesh_frames_malformed",
-        "Connections closed because of a malformed frame",
-        net.frames_malformed,
+        "class",
+        Class::ALL.map(|class| (class.name(), net.bytes_out.get(class))),
     )?;
 
-    page.counter("covey_mesh_dials", "Connection attempts", net.dials)?;
+    connections(page, net)
+}
+
+/// Writes the number of live peers, and the connection attempts that failed.
+fn connections(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
+    page.gauge(
+        "covey_mesh_members_live",
+        "Peers that are connected and not suspected of having failed",
+        net.members_live as f64,
+    )?;
     page.counters(
         "covey_mesh_dials_failed",
         "Failed connection attempts, by reason",
@@ -127,72 +91,4 @@ pub(super) fn saved_state(page: &mut Page<'_>, saved: &SavedState) -> Result<(),
         "Size of the state file when it was last read or written",
         saved.bytes as f64,
     )
-}
-
-/// Writes metrics about the membership protocol, which tracks the gateways that are alive.
-fn membership(page: &mut Page<'_>, net: &NetSnapshot) -> Result<(), Error> {
-    page.gauge(
-        "covey_mesh_members_live",
-        "Peers that are connected and not suspected of having failed",
-        net.members_live as f64,
-    )?;
-    page.counter(
-        "covey_mesh_membership_restarts",
-        "Membership protocol restarts",
-        net.membership_restarts,
-    )?;
-
-    let messages = [
-        ("sent", net.membership_messages_out),
-        ("received", net.membership_messages_in),
-    ];
-    page.counters(
-        "covey_mesh_membership_messages",
-        "Membership messages, by direction",
-        "direction",
-        messages,
-    )?;
-    page.counter(
-        "covey_mesh_membership_sent_bytes",
-        "Bytes of membership messages sent",
-        net.membership_bytes_out,
-    )?;
-    page.counter(
-        "covey_mesh_membership_refused",
-        "Invalid membership messages received",
-        net.membership_refused,
-    )
-}
-
-/// Writes a counter with one series per traffic class.
-fn by_class(
-    page: &mut Page<'_>,
-    name: &'static str,
-    help: &str,
-    counts: &ByClass,
-) -> Result<(), Error> {
-    page.counters(
-        name,
-        help,
-        "class",
-        Class::ALL.map(|class| (class.name(), counts.get(class))),
-    )
-}
-
-/// Writes the median, 99th percentile and maximum as gauges. An empty histogram produces no series.
-fn quantiles(
-    page: &mut Page<'_>,
-    name: &'static str,
-    help: &str,
-    quantiles: &Quantiles,
-    to_seconds: fn(u64) -> f64,
-) -> Result<(), Error> {
-    let mut values = Vec::new();
-    if quantiles.count > 0 {
-        values.push(("p50", to_seconds(quantiles.p50)));
-        values.push(("p99", to_seconds(quantiles.p99)));
-        values.push(("max", to_seconds(quantiles.max)));
-    }
-
-    page.gauges(name, help, "at", values)
 }

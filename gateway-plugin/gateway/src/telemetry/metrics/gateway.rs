@@ -1,8 +1,7 @@
 //! Metrics about the gateway process and its workers.
 //!
 //! Only workers in this gateway's fleet have series, so peers cannot inflate the cardinality. The gateway's *replica*
-//! is its copy of the shared coverage. An *op* updates the coverage, and a *placement* is the op that records which
-//! worker accepted a prompt.
+//! is its copy of the shared coverage. An *op* is one update to the coverage.
 
 use std::fmt::Error;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::http::budgets::Budgets;
 use crate::lifecycle::{Lifecycle, Readiness};
 use crate::telemetry::page::{Page, flag};
 
-/// Writes the gateway's version, readiness and resource usage, and its traffic to the mesh thread.
+/// Writes the gateway's version, readiness and resource usage, and the ops that it dropped.
 pub(super) fn write(
     page: &mut Page<'_>,
     lifecycle: &Lifecycle,
@@ -45,11 +44,6 @@ pub(super) fn write(
         budgets.memory.used() as f64,
     )?;
 
-    page.counter(
-        "covey_router_placements",
-        "Placements sent to the mesh thread",
-        router.link().placements(),
-    )?;
     page.counter(
         "covey_router_ops_dropped",
         "Local ops dropped because the queue to the mesh thread was full",
@@ -111,11 +105,6 @@ pub(super) fn workers(page: &mut Page<'_>, covey: &Covey) -> Result<(), Error> {
         },
     )?;
 
-    gauges(
-        "covey_worker_requests_in_flight",
-        "Requests in flight from this gateway to the worker",
-        &|worker| Some(worker.local_load().requests.into()),
-    )?;
     gauges(
         "covey_worker_external_requests",
         "Requests on the worker that did not come from a connected gateway",
@@ -206,8 +195,8 @@ fn problems(
     )
 }
 
-/// Writes how many blocks the local replica holds for each worker, and how old they are. The values may be up to one
-/// second out of date.
+/// Writes how many blocks the local replica holds for each worker, and its eviction watermark. The values may be up to
+/// one second out of date.
 fn coverage(
     page: &mut Page<'_>,
     covey: &Covey,
@@ -231,13 +220,6 @@ fn coverage(
         "covey_worker_watermark_timestamp_seconds",
         "Blocks last used before this time are considered evicted",
         &|worker| Some(view.unix_ms(summary(worker)?.watermark_ms?) as f64 / 1e3),
-    )?;
-    worker_gauge(
-        page,
-        workers,
-        "covey_worker_newest_timestamp_seconds",
-        "Time of the latest placement on the worker",
-        &|worker| Some(view.unix_ms(summary(worker)?.newest_ms?) as f64 / 1e3),
     )
 }
 

@@ -1,21 +1,21 @@
 //! Metrics about mesh convergence, the local replica, the clock and protocol events. Unknown values are omitted (I12).
 //!
 //! Each gateway holds a *replica* of the shared coverage, and an *op* is one update to it. A *feed* carries one
-//! worker's KV events. *Repair* (anti-entropy) fetches missing state from a peer in *segments*.
+//! worker's KV events. *Repair* (anti-entropy) fetches missing state from a peer.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use covey_mesh::status::{Phase, Status};
+use covey_mesh::status::Status;
 use covey_router::{DELAY_BOUNDS_MS, MeshEventCounts};
-use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
+use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict};
 use strum::VariantArray as _;
 
 use super::incidents;
 use crate::telemetry::page::{Page, flag};
 
 /// Mesh events that have a dedicated counter without labels, as (metric name, help text, event kind).
-const PLAIN_COUNTERS: [(&str, &str, &str); 12] = [
+const PLAIN_COUNTERS: [(&str, &str, &str); 8] = [
     (
         "covey_mesh_peers_refused",
         "Peers refused because they belong to another cluster",
@@ -37,21 +37,6 @@ const PLAIN_COUNTERS: [(&str, &str, &str); 12] = [
         "repair_deferred",
     ),
     (
-        "covey_mesh_repair_replies",
-        "Replies received in completed repair sessions",
-        "repair_replies",
-    ),
-    (
-        "covey_feed_ops_applied",
-        "KV event ops received from other gateways and applied",
-        "feed_ops",
-    ),
-    (
-        "covey_feed_hashes_applied",
-        "Block hashes added or removed by KV event ops from other gateways",
-        "feed_hashes",
-    ),
-    (
         "covey_feed_generations",
         "Feed generations started after lost events or a conflict",
         "generations",
@@ -71,27 +56,17 @@ const PLAIN_COUNTERS: [(&str, &str, &str); 12] = [
         "KV event ops dropped because the feed moved to another gateway or a queue was full",
         "feed_ops_dropped",
     ),
-    (
-        "covey_feed_fetched_bytes",
-        "Bytes of complete feeds received from peers",
-        "fetched_feed_bytes",
-    ),
 ];
 
 /// Event kinds that [`events`] exports with labels, or that the network driver counts. Kinds in neither list go into
 /// the catch-all counter in [`other_events`].
-const EXPORTED_ELSEWHERE: [&str; 13] = [
+const EXPORTED_ELSEWHERE: [&str; 8] = [
     "applied",
     "duplicate_ops",
     "dropped",
     "repair_started",
     "repair_done",
     "repair_aborted",
-    "repair_request_bytes",
-    "repair_reply_bytes",
-    "repair_content_bytes",
-    "repair_segments",
-    "repair_segments_new",
     "sent_frames",
     "sent_bytes",
 ];
@@ -128,20 +103,6 @@ pub(super) fn write(
             .iter()
             .map(|candidate| (candidate.name(), *candidate == verdict)),
     )?;
-    if verdict != Verdict::Unknown {
-        page.gauge(
-            "covey_mesh_converged",
-            "1 if the verdict is converged; absent if it is unknown",
-            flag(verdict == Verdict::Converged),
-        )?;
-    }
-    if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
-        page.gauge(
-            "covey_mesh_last_converged_timestamp_seconds",
-            "When the mesh was last seen converged",
-            ms as f64 / 1e3,
-        )?;
-    }
 
     let recovery = snapshot.and_then(|snapshot| snapshot.network.last_recovery);
     page.labeled_gauges(
@@ -171,20 +132,12 @@ pub(super) fn write(
     node(page, status, status_age)
 }
 
-/// Writes the local mesh node's responsiveness, sync phase, wall clock and replica size.
+/// Writes the local mesh node's responsiveness, wall clock, index size and name conflict.
 fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_silent_seconds",
         "Seconds since the mesh thread responded; above 1, routing uses load alone",
         status_age.as_secs_f64(),
-    )?;
-
-    let phases = [Phase::Joining, Phase::Clean, Phase::Dirty];
-    page.state_set(
-        "covey_mesh_phase",
-        "1 for the replica's current sync phase",
-        "phase",
-        phases.map(|phase| (phase_name(phase), status.phase == phase)),
     )?;
 
     if let Some(ms) = status.clock_ahead_ms {
@@ -195,67 +148,22 @@ fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<()
         )?;
     }
 
-    replica(page, status)
+    page.gauge(
+        "covey_mesh_blocks",
+        "Indexed blocks across all worker caches",
+        status.blocks as f64,
+    )?;
+    page.gauge(
+        "covey_mesh_name_shared",
+        "1 while another live gateway has the same name",
+        flag(status.shares_name),
+    )
 }
 
 fn is_recent(snapshot: &MeshSnapshot) -> bool {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now_ms = now.unwrap_or_default().as_millis();
     now_ms.saturating_sub(u128::from(snapshot.t_ms)) <= u128::from(SILENT_MS_MAX)
-}
-
-/// Writes the local replica's size and activity.
-fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
-    for (name, help, value) in [
-        (
-            "covey_mesh_workers",
-            "Workers in the replica",
-            status.workers,
-        ),
-        (
-            "covey_mesh_holders",
-            "Worker caches (holders) that have indexed blocks",
-            status.holders,
-        ),
-        (
-            "covey_mesh_blocks",
-            "Indexed blocks across all worker caches",
-            status.blocks,
-        ),
-        (
-            "covey_mesh_ops_held",
-            "Ops buffered until earlier ops or block hashes arrive, or their time has come",
-            status.ops_held,
-        ),
-        (
-            "covey_mesh_log_bytes",
-            "Size of the retained op logs",
-            status.log_bytes,
-        ),
-        (
-            "covey_mesh_replica_ids",
-            "Replica IDs in the version vector",
-            status.replica_ids,
-        ),
-        (
-            "covey_mesh_name_shared",
-            "1 while another live gateway has the same name",
-            u64::from(status.shares_name),
-        ),
-        (
-            "covey_mesh_repairing",
-            "1 while this gateway is repairing its replica",
-            u64::from(status.repairing),
-        ),
-    ] {
-        page.gauge(name, help, value as f64)?;
-    }
-
-    page.counter(
-        "covey_mesh_ops_applied",
-        "Ops applied under this replica ID",
-        status.ops_applied,
-    )
 }
 
 /// Writes the mesh event counters, which accumulate over the process's lifetime.
@@ -294,27 +202,6 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         "outcome",
         done.into_iter()
             .chain(by_reason(mesh_events, "repair_aborted")),
-    )?;
-
-    let all = count("repair_segments");
-    let new = count("repair_segments_new");
-    page.counters(
-        "covey_mesh_repair_segments",
-        "Segments received in completed repair sessions: new, or already known",
-        "use",
-        [("new", new), ("known", all.saturating_sub(new))],
-    )?;
-
-    let parts = [
-        ("request", "repair_request_bytes"),
-        ("reply", "repair_reply_bytes"),
-        ("content", "repair_content_bytes"),
-    ];
-    page.counters(
-        "covey_mesh_repair_bytes",
-        "Bytes transferred in completed repair sessions, by message part",
-        "part",
-        parts.map(|(part, kind)| (part, count(kind))),
     )?;
 
     other_events(page, mesh_events)

@@ -195,7 +195,6 @@ mod tests {
             .as_millis();
         let verdict = VerdictView {
             state: covey_status::Verdict::Degraded,
-            converged_ms: Some(5_500),
             ..VerdictView::default()
         };
         let gateways = [Some(0), Some(1), None].map(|group| GatewayView {
@@ -215,23 +214,17 @@ mod tests {
     fn the_dashboards_verdict_is_used_unless_it_is_old() {
         let fresh = text(&two_equal(), Duration::ZERO, Some(snapshot(500)));
         for sample in [
-            "covey_mesh_converged 0",
             "covey_mesh_verdict{verdict=\"degraded\"} 1",
             "covey_mesh_state_groups 2",
             "covey_incident_active{kind=\"partition\",severity=\"critical\"} 0",
-            "covey_mesh_last_converged_timestamp_seconds 5.5",
         ] {
             assert!(has(&fresh, sample), "{sample} is not in {fresh}");
         }
         let old = text(&two_equal(), Duration::ZERO, Some(snapshot(4_000)));
         assert!(
             has(&old, "covey_mesh_verdict{verdict=\"unknown\"} 1")
-                && !has(&old, "covey_mesh_converged"),
+                && !has(&old, "covey_mesh_state_groups"),
             "{old}"
-        );
-        assert!(
-            has(&old, "covey_mesh_last_converged_timestamp_seconds 5.5")
-                && !has(&old, "covey_mesh_state_groups")
         );
         assert!(!has(&old, "covey_incident_"), "{old}");
         let silent = text(&two_equal(), Duration::from_secs(10), Some(snapshot(0)));
@@ -243,13 +236,12 @@ mod tests {
     }
 
     #[test]
-    fn unknown_values_are_absent_and_times_do_not_advance_with_the_clock() {
+    fn unknown_values_are_absent() {
         let status = two_equal();
         let mut converged = snapshot(0);
         converged.verdict.state = covey_status::Verdict::Converged;
         let now = text(&status, Duration::ZERO, Some(converged));
         for sample in [
-            "covey_mesh_converged 1",
             "covey_mesh_verdict{verdict=\"converged\"} 1",
             "covey_mesh_verdict{verdict=\"unknown\"} 0",
             "covey_mesh_lag_seconds{peer=\"b\"} 0",
@@ -259,9 +251,7 @@ mod tests {
         }
         for absent in [
             "covey_mesh_clock_ahead",
-            "covey_mesh_peer_clock",
             "covey_mesh_peer_quic",
-            "covey_mesh_peer_lag",
             // A gateway does not know how old the ops are that it is missing.
             "covey_mesh_replicated_timestamp_seconds",
         ] {
@@ -273,23 +263,13 @@ mod tests {
         );
         let late = text(&status, Duration::from_secs(10), None);
         assert!(
-            has(&late, "covey_mesh_verdict{verdict=\"unknown\"} 1")
-                && !has(&late, "covey_mesh_converged"),
+            has(&late, "covey_mesh_verdict{verdict=\"unknown\"} 1"),
             "{late}"
         );
         assert!(
             !has(&late, "covey_mesh_lag_") && !has(&late, "covey_mesh_state_groups"),
             "{late}"
         );
-        let at = |text: &str| {
-            let line = text
-                .lines()
-                .find(|line| line.starts_with("covey_mesh_last_seen_timestamp_seconds{"));
-            line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok())
-                .expect("the series exists")
-        };
-        let behind = at(&now) - at(&late);
-        assert!((9.0..11.0).contains(&behind), "{behind}");
     }
 
     #[test]

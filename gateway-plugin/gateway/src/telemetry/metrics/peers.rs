@@ -1,14 +1,12 @@
-//! Per-peer metrics: replication lag, last contact, clock offset and connection statistics. Peers that left have no
-//! series.
+//! Per-peer metrics: replication lag, last contact and connection statistics. Peers that left have no series.
 //!
-//! An *op* is one update to the replicated coverage. If the mesh thread stalls, the lag is unknown and omitted (I12),
-//! while the timestamp of the last contact stops advancing and can still trigger alerts.
+//! An *op* is one update to the replicated coverage. If the mesh thread stalls, the lag is unknown and omitted (I12).
 //!
 //! The lag is counted from when this gateway learned that it is missing ops. After a partition, those ops are much
 //! older, so the lag cannot be turned into a time up to which the replica is complete.
 
 use std::fmt::Error;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh_net::LinkSnapshot;
@@ -21,13 +19,9 @@ struct Peers<'a> {
     /// Peers that have not left.
     present: Vec<&'a PeerStatus>,
     links: &'a [LinkSnapshot],
-    /// Whether the status is recent.
-    is_recent: bool,
-    /// When the mesh thread produced the status, as Unix time in seconds.
-    status_time: f64,
 }
 
-/// Writes all peer metrics. If `status` is stale, only the peer counts and timestamps are written.
+/// Writes all peer metrics. If `status` is stale, only the peer counts are written.
 pub(super) fn write(
     page: &mut Page<'_>,
     status: &Status,
@@ -49,9 +43,10 @@ pub(super) fn write(
         states,
     )?;
 
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    if status_age.as_millis() > u128::from(SILENT_MS_MAX) {
+        return Ok(());
+    }
+
     let peers = Peers {
         present: status
             .peers
@@ -59,16 +54,9 @@ pub(super) fn write(
             .filter(|peer| peer.is_expected())
             .collect(),
         links,
-        is_recent: status_age.as_millis() <= u128::from(SILENT_MS_MAX),
-        status_time: now.saturating_sub(status_age).as_secs_f64(),
     };
-
-    peers.write_last_seen(page)?;
-    if peers.is_recent {
-        peers.write_replication(page)?;
-        peers.write_connections(page)?;
-    }
-    Ok(())
+    peers.write_replication(page)?;
+    peers.write_connections(page)
 }
 
 fn ms_to_seconds(ms: u64) -> f64 {
@@ -91,17 +79,7 @@ impl Peers<'_> {
         page.gauges(name, help, "peer", values)
     }
 
-    /// Writes the last contact as an absolute timestamp, which remains correct even if the status is stale.
-    fn write_last_seen(&self, page: &mut Page<'_>) -> Result<(), Error> {
-        self.gauge(
-            page,
-            "covey_mesh_last_seen_timestamp_seconds",
-            "Time of the last exchange with a peer",
-            |peer| Some(self.status_time - ms_to_seconds(peer.last_seen_ms?)),
-        )
-    }
-
-    /// Writes each peer's connectivity, replication lag in both directions, and clock offset.
+    /// Writes each peer's connectivity, last contact and replication lag.
     fn write_replication(&self, page: &mut Page<'_>) -> Result<(), Error> {
         self.gauge(
             page,
@@ -127,31 +105,6 @@ impl Peers<'_> {
             "covey_mesh_lag_seconds",
             "How long this gateway has been missing ops that the peer has",
             |peer| peer.lag_ms.map(ms_to_seconds),
-        )?;
-        self.gauge(
-            page,
-            "covey_mesh_peer_lag_ops",
-            "Ops that this gateway has and the peer is missing",
-            |peer| peer.their_lag_ops.map(|ops| ops as f64),
-        )?;
-        self.gauge(
-            page,
-            "covey_mesh_peer_lag_seconds",
-            "How long the peer has been missing ops that this gateway has",
-            |peer| peer.their_lag_ms.map(ms_to_seconds),
-        )?;
-
-        self.gauge(
-            page,
-            "covey_mesh_exchange_rtt_seconds",
-            "Round-trip time of the last exchange with a peer",
-            |peer| peer.rtt_us.map(seconds),
-        )?;
-        self.gauge(
-            page,
-            "covey_mesh_peer_clock_offset_seconds",
-            "The peer's wall clock offset from the local one",
-            |peer| peer.offset_ms.map(|ms| ms as f64 / 1e3),
         )
     }
 
@@ -171,12 +124,6 @@ impl Peers<'_> {
         )?;
         self.gauge(
             page,
-            "covey_mesh_peer_congestion_window_bytes",
-            "QUIC congestion window for the peer",
-            |peer| Some(self.link(peer)?.congestion_window_bytes as f64),
-        )?;
-        self.gauge(
-            page,
             "covey_mesh_peer_queued_bytes",
             "Bytes in the send queues to a peer",
             |peer| Some(self.link(peer)?.queued_bytes as f64),
@@ -186,17 +133,6 @@ impl Peers<'_> {
             "covey_mesh_peer_connection_age_seconds",
             "Age of the current connection to the peer",
             |peer| Some(ms_to_seconds(self.link(peer)?.up_ms)),
-        )?;
-
-        let lost = self
-            .present
-            .iter()
-            .filter_map(|peer| Some((peer.name.as_str(), self.link(peer)?.packets_lost)));
-        page.counters(
-            "covey_mesh_peer_packets_lost",
-            "Packets lost on the current connection to the peer",
-            "peer",
-            lost,
         )
     }
 

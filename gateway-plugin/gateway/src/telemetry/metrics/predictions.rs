@@ -7,28 +7,29 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
+use covey_router::Router;
 use covey_router::index::UnknownRule;
 use covey_router::prediction::{CURVE_SIZES, Mismatch};
 use covey_router::workers::{FleetSnapshot, ModelCard, Pool};
-use covey_router::{ERROR_BUCKETS_TOKENS, Router};
 use strum::VariantArray as _;
 
 use crate::telemetry::page::{Page, flag};
 
-const OUTCOMES: [&str; 3] = ["exact", "over", "under"];
-
 /// Writes all tokenization and prediction metrics.
 pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    page.gauge(
-        "covey_gateway_tokenizer_cache_bytes",
-        "Tokenizer cache size",
-        router.config().tokens.cached_bytes() as f64,
-    )?;
     page.counters(
         "covey_gateway_untokenized_requests",
         "Requests looked up by text because they could not be tokenized, by reason",
         "reason",
         router.untokenized(),
+    )?;
+    page.counters(
+        "covey_gateway_unknown_lanes_requests",
+        "Requests routed without KV events because the worker's cache layout is not fully known",
+        "reason",
+        UnknownRule::VARIANTS
+            .iter()
+            .map(|rule| (rule.name(), router.unknown_rule_requests(*rule))),
     )?;
 
     let pending = router.pending_prompts();
@@ -44,48 +45,8 @@ pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     )?;
 
     write_curves(page, router)?;
-    write_pools(page, &router.fleet_snapshot())?;
-    write_accuracy(page, router)?;
+    write_self_checks(page, &router.fleet_snapshot())?;
     write_mismatches(page, router)
-}
-
-/// Writes how the predicted cached tokens compare with those that workers reported.
-fn write_accuracy(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
-    let stats = router.predictions();
-    let missing = UnknownRule::VARIANTS.iter().map(|unknown| unknown.name());
-    page.counters(
-        "covey_gateway_unknown_lanes_requests",
-        "Requests routed without KV events because the worker's cache layout is not fully known",
-        "reason",
-        missing.zip(stats.unknown_rules),
-    )?;
-    page.counters(
-        "covey_gateway_prediction_requests",
-        "Cache predictions for tokenized requests: exact, too high (over) or too low (under)",
-        "outcome",
-        OUTCOMES.into_iter().zip(stats.requests),
-    )?;
-    page.counters(
-        "covey_gateway_prediction_tokens",
-        "Cached tokens predicted correctly (exact), only predicted (over) or only reported (under)",
-        "outcome",
-        OUTCOMES.into_iter().zip(stats.tokens),
-    )?;
-
-    let bounds = ERROR_BUCKETS_TOKENS
-        .map(|bound| bound as f64)
-        .into_iter()
-        .chain([f64::INFINITY]);
-    let buckets: Vec<(f64, u64)> = bounds.zip(stats.errors).collect();
-    let [_, over, under] = stats.tokens;
-    let count = stats.errors.iter().sum();
-    page.histogram(
-        "covey_gateway_prediction_error_tokens",
-        "Absolute difference between predicted and reported cached tokens",
-        (over + under) as f64,
-        count,
-        &buckets,
-    )
 }
 
 /// Writes the diagnosed cause of mispredictions for each worker that has measured requests.
@@ -115,20 +76,10 @@ fn write_mismatches(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     )
 }
 
-/// Writes each pool's learned token size and self-check results.
-fn write_pools(page: &mut Page<'_>, fleet: &FleetSnapshot) -> Result<(), Error> {
+/// Writes each pool's self-check results.
+fn write_self_checks(page: &mut Page<'_>, fleet: &FleetSnapshot) -> Result<(), Error> {
     let with_model_id = |pool: &Arc<Pool>| (ModelCard::base(pool.name()).id(), Arc::clone(pool));
     let pools: Vec<_> = fleet.models().pools().map(with_model_id).collect();
-
-    let sizes = pools
-        .iter()
-        .map(|(model, pool)| (model.as_str(), pool.bytes_per_token()));
-    page.gauges(
-        "covey_model_token_size_bytes",
-        "Mean bytes per prompt token, learned from the usage that workers report",
-        "model",
-        sizes,
-    )?;
 
     let checks = pools.iter().flat_map(|(model, pool)| {
         pool.checks().map(|(kind, result)| {

@@ -55,7 +55,7 @@ fn snapshot() -> MeshSnapshot {
         }],
         ..Default::default()
     };
-    (snapshot.verdict.state, snapshot.verdict.converged_ms) = (Verdict::Converged, Some(1));
+    snapshot.verdict.state = Verdict::Converged;
     snapshot.network.last_recovery = Some(Default::default());
     snapshot
 }

@@ -154,12 +154,6 @@ impl Tokenizer {
         &self.warnings
     }
 
-    /// Returns the token cache size in bytes.
-    #[must_use]
-    pub fn cached_bytes(&self) -> usize {
-        self.segments.as_ref().map_or(0, SegmentCache::bytes)
-    }
-
     /// Returns the token IDs that `engine` computes for a request body.
     ///
     /// # Errors

@@ -194,6 +194,7 @@ impl SegmentCache {
     }
 
     /// Returns the cache size in bytes.
+    #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         let mut total = 0;
         for shard in &self.shards {

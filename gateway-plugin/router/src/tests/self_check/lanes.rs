@@ -109,6 +109,6 @@ fn a_worker_with_an_unknown_kind_is_found_by_placements_and_counted() {
             .clone()
             .all(|served| !served.decision.prediction.events_overrule)
     );
-    let counted = fleet.rig.router.predictions().unknown_rules[UnknownRule::Kind as usize];
+    let counted = fleet.rig.router.unknown_rule_requests(UnknownRule::Kind);
     assert!((1..=counted).contains(&(unknown.count() as u64)));
 }

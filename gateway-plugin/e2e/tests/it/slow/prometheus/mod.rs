@@ -147,7 +147,11 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
         .await;
     eprintln!("three targets up after {took:?}");
     let took = prometheus
-        .until("all are converged", "covey_mesh_converged == 1", 3)
+        .until(
+            "all are converged",
+            "covey_mesh_verdict{verdict=\"converged\"} == 1",
+            3,
+        )
         .await;
     eprintln!("three gateways converged after another {took:?}");
 
