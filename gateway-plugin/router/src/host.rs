@@ -15,12 +15,13 @@ use covey_mesh::host::Host;
 use covey_mesh::input::{Load, PendingHashes, Register};
 use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::output::{FeedCommand, Output};
+use parking_lot::Mutex;
 
 use crate::accuracy::curves;
 use crate::clock::{Clock, Instant};
 use crate::config::Role;
 use crate::index::{Index, IndexWriter};
-use crate::mesh::{MeshEventCounters, Subscriptions, View};
+use crate::mesh::{MeshEventCounts, Subscriptions, View};
 use crate::probes::Owners;
 use crate::registers::{Registers, Topic};
 use crate::scheduler::{self, Environment};
@@ -45,7 +46,7 @@ pub struct MeshHost {
     registers: Arc<Registers>,
     accounts: Arc<Accounts>,
     owners: Arc<Owners>,
-    events: Arc<MeshEventCounters>,
+    events: Arc<Mutex<MeshEventCounts>>,
     subscriptions: Option<Arc<dyn Subscriptions>>,
     clock: Clock,
     /// The configured block size, which is compared with the block size in KV events.
@@ -67,7 +68,7 @@ impl MeshHost {
     pub(crate) fn new(
         environment: &Environment,
         owners: &Arc<Owners>,
-        events: &Arc<MeshEventCounters>,
+        events: &Arc<Mutex<MeshEventCounts>>,
         replica_id: ReplicaId,
         subscriptions: Option<Arc<dyn Subscriptions>>,
     ) -> Self {
@@ -327,7 +328,7 @@ impl MeshHost {
 
     /// Counts a mesh event, and tracks those that affect the view.
     pub(crate) fn record_event(&mut self, event: &MeshEvent) {
-        self.events.count(event);
+        self.events.lock().count(event);
 
         // A partial copy may stay partial for as long as a partition lasts, and is better than no coverage.
         if matches!(

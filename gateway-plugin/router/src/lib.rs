@@ -44,8 +44,7 @@ pub use self::engine::{ANY_MODEL, Endpoint, EndpointError, EngineMetrics, KvEven
 pub use self::host::MeshHost;
 pub use self::load::concurrency_limit;
 pub use self::mesh::{
-    DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts, MeshLink, Sink, Subscriptions,
-    VIEW_AGE_MAX, View,
+    DELAY_BOUNDS_MS, MeshEventCounts, MeshLink, Sink, Subscriptions, VIEW_AGE_MAX, View,
 };
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;

@@ -19,7 +19,7 @@ use crate::config::{Config, InvalidConfig, SharedConfig};
 use crate::engine::any_model;
 use crate::host::MeshHost;
 use crate::index::UnknownRule;
-use crate::mesh::{MeshEventCounters, MeshEventCounts, MeshLink, Subscriptions};
+use crate::mesh::{MeshEventCounts, MeshLink, Subscriptions};
 use crate::probes::Probes;
 use crate::registers::Topic;
 use crate::rejection::Rejection;
@@ -48,7 +48,7 @@ pub struct Router {
     pub(crate) schedulers: Arc<Schedulers>,
     probes: Arc<Probes>,
     pub(crate) dispatcher: Arc<Dispatcher>,
-    mesh_events: Arc<MeshEventCounters>,
+    mesh_events: Arc<Mutex<MeshEventCounts>>,
     untokenized: [AtomicU64; TokenizeError::COUNT],
 }
 
@@ -529,7 +529,7 @@ impl Router {
     /// Returns the counts of the mesh node's events, over all its replica IDs.
     #[must_use]
     pub fn mesh_events(&self) -> MeshEventCounts {
-        self.mesh_events.snapshot()
+        self.mesh_events.lock().clone()
     }
 
     /// Returns how many requests were routed without their worker's KV events, because `rule` is unknown.

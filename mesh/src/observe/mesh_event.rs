@@ -20,7 +20,13 @@ pub enum DropReason {
 }
 
 /// Something that happened in a node and is worth counting or logging.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(MeshEventKind),
+    doc = "A [`MeshEvent`] without its fields. Metrics use its name in snake case as a label.",
+    derive(PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray),
+    strum(serialize_all = "snake_case")
+)]
 pub enum MeshEvent {
     /// An op from a peer was applied.
     Applied {

@@ -217,11 +217,8 @@ impl MeshReport {
 /// Returns the nonzero mesh event counts, keyed by `kind` or `kind.reason`.
 fn mesh_events(gateway: &Gateway) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
-    for (kind, reason, count) in gateway.router().mesh_events().counts {
-        if count == 0 {
-            continue;
-        }
-
+    for ((kind, reason), count) in gateway.router().mesh_events().counts {
+        let kind = <&str>::from(kind);
         let name = if reason.is_empty() {
             kind.to_owned()
         } else {

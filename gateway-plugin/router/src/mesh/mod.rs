@@ -4,7 +4,7 @@
 //!
 //! - Request threads use [`MeshLink`]. They read snapshots of the index, and submit ops to a [`Sink`].
 //! - The mesh thread uses [`MeshHost`](crate::MeshHost). It applies replicated changes to the index, samples this gateway's load,
-//!   controls the [`Subscriptions`] to KV events, and updates the [`MeshEventCounters`].
+//!   controls the [`Subscriptions`] to KV events, and updates the [`MeshEventCounts`].
 //!
 //! Both ends share the [`View`], which says whether the index can be trusted, and the [`registers`](crate::registers), which carry soft
 //! state such as queue heads, tenant usage and probe results.
@@ -15,7 +15,7 @@ mod sink;
 mod subscriptions;
 mod view;
 
-pub use self::events::{DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts};
+pub use self::events::{DELAY_BOUNDS_MS, MeshEventCounts};
 pub use self::link::MeshLink;
 pub use self::sink::Sink;
 pub use self::subscriptions::Subscriptions;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Problem;
 use covey_mesh::limits::SUMMARY_PROBLEMS_MAX;
+use covey_mesh::mesh_event::MeshEventKind;
 use covey_mesh::status::Status;
 use covey_router::{Instant, Router};
 
@@ -41,7 +42,8 @@ impl LocalProblems {
 
         // A placement records that a worker has cached a prompt. Count only those dropped for lack of capacity,
         // because drops after a worker restart are expected.
-        let lost = router.link().dropped() + router.mesh_events().get("dropped", "limit");
+        let lost =
+            router.link().dropped() + router.mesh_events().get(MeshEventKind::Dropped, "limit");
         if self.lost_placements.update(lost, now) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));
         }

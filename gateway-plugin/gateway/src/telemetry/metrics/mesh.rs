@@ -6,69 +6,69 @@
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEventKind, RepairReason};
 use covey_mesh::status::Status;
 use covey_router::{DELAY_BOUNDS_MS, MeshEventCounts};
 use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict};
-use strum::VariantArray as _;
+use strum::{VariantArray as _, VariantNames as _};
 
 use super::incidents;
 use crate::telemetry::page::{Page, flag};
 
 /// Mesh events that have a dedicated counter without labels, as (metric name, help text, event kind).
-const PLAIN_COUNTERS: [(&str, &str, &str); 8] = [
+const PLAIN_COUNTERS: [(&str, &str, MeshEventKind); 8] = [
     (
         "covey_mesh_peers_refused",
         "Peers refused because they belong to another cluster",
-        "other_cluster",
+        MeshEventKind::OtherCluster,
     ),
     (
         "covey_mesh_digest_mismatches",
         "Times an in-sync peer had the same ops but a different digest; must be 0",
-        "digest_mismatch",
+        MeshEventKind::DigestMismatch,
     ),
     (
         "covey_mesh_pulled_logs",
         "Logs requested from a peer because of a gap",
-        "pulled_logs",
+        MeshEventKind::Pulled,
     ),
     (
         "covey_mesh_repairs_deferred",
         "Repair requests deferred by a busy peer",
-        "repair_deferred",
+        MeshEventKind::RepairDeferred,
     ),
     (
         "covey_feed_generations",
         "Feed generations started after lost events or a conflict",
-        "generations",
+        MeshEventKind::Generation,
     ),
     (
         "covey_feed_conflicts",
         "Times a peer had different state at the same feed position; must be 0",
-        "feed_conflicts",
+        MeshEventKind::FeedConflict,
     ),
     (
         "covey_feed_taken_over",
         "KV event ops that this gateway published while on standby",
-        "taken_over",
+        MeshEventKind::TakenOver,
     ),
     (
         "covey_feed_ops_dropped",
         "KV event ops dropped because the feed moved to another gateway or a queue was full",
-        "feed_ops_dropped",
+        MeshEventKind::FeedOpDropped,
     ),
 ];
 
 /// Event kinds that [`events`] exports with labels, or that the network driver counts. Kinds in neither list go into
 /// the catch-all counter in [`other_events`].
-const EXPORTED_ELSEWHERE: [&str; 8] = [
-    "applied",
-    "duplicate_ops",
-    "dropped",
-    "repair_started",
-    "repair_done",
-    "repair_aborted",
-    "sent_frames",
-    "sent_bytes",
+const EXPORTED_ELSEWHERE: [MeshEventKind; 7] = [
+    MeshEventKind::Applied,
+    MeshEventKind::Duplicate,
+    MeshEventKind::Dropped,
+    MeshEventKind::RepairStarted,
+    MeshEventKind::RepairDone,
+    MeshEventKind::RepairAborted,
+    MeshEventKind::Sent,
 ];
 
 /// Writes the fleet statistics, incidents, convergence verdict and local node state.
@@ -168,7 +168,7 @@ fn is_recent(snapshot: &MeshSnapshot) -> bool {
 
 /// Writes the mesh event counters, which accumulate over the process's lifetime.
 pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let count = |kind: &str| mesh_events.get(kind, "");
+    let count = |kind| mesh_events.get(kind, "");
     for (name, help, kind) in PLAIN_COUNTERS {
         page.counter(name, help, count(kind))?;
     }
@@ -178,63 +178,68 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         "Ops received from peers: applied, or already known (duplicate)",
         "use",
         [
-            ("applied", count("applied")),
-            ("duplicate", count("duplicate_ops")),
+            ("applied", count(MeshEventKind::Applied)),
+            ("duplicate", count(MeshEventKind::Duplicate)),
         ],
     )?;
     page.counters(
         "covey_mesh_ops_unpublished",
         "Local ops that were not published, by reason",
         "reason",
-        by_reason(mesh_events, "dropped"),
+        by_reason(mesh_events, MeshEventKind::Dropped, DropReason::VARIANTS),
     )?;
 
     page.counters(
         "covey_mesh_repairs_started",
         "Repair sessions started by this gateway, by reason",
         "reason",
-        by_reason(mesh_events, "repair_started"),
+        by_reason(
+            mesh_events,
+            MeshEventKind::RepairStarted,
+            RepairReason::VARIANTS,
+        ),
     )?;
-    let done = [("done", count("repair_done"))];
+    let done = [("done", count(MeshEventKind::RepairDone))];
     page.counters(
         "covey_mesh_repairs_ended",
         "Finished repair sessions, by outcome: done, or the abort reason",
         "outcome",
-        done.into_iter()
-            .chain(by_reason(mesh_events, "repair_aborted")),
+        done.into_iter().chain(by_reason(
+            mesh_events,
+            MeshEventKind::RepairAborted,
+            AbortReason::VARIANTS,
+        )),
     )?;
 
     other_events(page, mesh_events)
 }
 
-/// Returns the counts for one event kind, by reason.
-fn by_reason<'a>(
-    mesh_events: &'a MeshEventCounts,
-    wanted: &'a str,
-) -> impl Iterator<Item = (&'a str, u64)> {
-    mesh_events
-        .counts
+/// Returns one event kind's count for each of `reasons`, including the counts that are still 0.
+fn by_reason(
+    mesh_events: &MeshEventCounts,
+    kind: MeshEventKind,
+    reasons: &'static [&'static str],
+) -> impl Iterator<Item = (&'static str, u64)> {
+    reasons
         .iter()
-        .filter(move |(kind, ..)| *kind == wanted)
-        .map(|(_, reason, count)| (*reason, *count))
+        .map(move |reason| (*reason, mesh_events.get(kind, reason)))
 }
 
-fn has_dedicated_metric(kind: &str) -> bool {
+fn has_dedicated_metric(kind: MeshEventKind) -> bool {
     EXPORTED_ELSEWHERE.contains(&kind)
         || PLAIN_COUNTERS.iter().any(|(.., counted)| *counted == kind)
 }
 
 /// Writes the catch-all counter for the remaining event kinds, and the propagation delay histogram.
 fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let others = mesh_events
-        .counts
+    let others = MeshEventKind::VARIANTS
         .iter()
-        .filter(|(kind, ..)| !has_dedicated_metric(kind))
-        .copied();
-    page.counters_by_two(
+        .filter(|kind| !has_dedicated_metric(**kind))
+        .map(|kind| (<&str>::from(kind), mesh_events.get(*kind, "")));
+    page.counters(
         "covey_mesh_events",
-        "Mesh events that have no dedicated counter, by kind and reason",
-        ["kind", "reason"],
+        "Mesh events that have no dedicated counter, by kind",
+        "kind",
         others,
     )?;
 
@@ -250,26 +255,4 @@ fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<()
         mesh_events.delays.iter().sum(),
         &buckets,
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use covey_router::MeshEventCounters;
-
-    use super::*;
-
-    #[test]
-    fn all_listed_kinds_of_events_exist() {
-        let mesh_events = MeshEventCounters::default().snapshot();
-        for kind in PLAIN_COUNTERS
-            .iter()
-            .map(|(.., kind)| kind)
-            .chain(&EXPORTED_ELSEWHERE)
-        {
-            assert!(
-                mesh_events.counts.iter().any(|(known, ..)| known == kind),
-                "there are no mesh events of the kind {kind}"
-            );
-        }
-    }
 }
