@@ -30,9 +30,6 @@ pub struct EngineConfig {
     pub external_store: Option<ExternalStore>,
     /// Load rate from the external store. Defaults to four times `prefill_tokens_per_s`.
     pub external_store_tokens_per_s: Option<u64>,
-    /// Whether sliding-window groups cache all their blocks, as in vLLM 0.27, rather than only the windows at which a
-    /// later prompt is likely to resume.
-    pub caches_all_window_blocks: bool,
     /// Prefill rate at the start of a prompt. Must be at least 1.
     pub prefill_tokens_per_s: u32,
     /// The context length at which attention doubles the cost of a prompt token. Zero keeps the rate constant.
@@ -71,7 +68,6 @@ impl Default for EngineConfig {
             host_tokens_per_s: None,
             external_store: None,
             external_store_tokens_per_s: None,
-            caches_all_window_blocks: false,
             prefill_tokens_per_s: 8_000,
             attention_tokens: 0,
             chunk_tokens: 0,

@@ -151,25 +151,6 @@ fn a_prompt_that_the_device_has_evicted_is_loaded_from_host_memory() {
     }
 }
 
-#[test]
-fn caching_all_window_blocks_finds_any_prefix_but_holds_fewer_prompts() {
-    let driver = |blocks| {
-        Driver::new(EngineConfig {
-            caches_all_window_blocks: true,
-            ..config(&[SLIDING, Group::Full], blocks, 0)
-        })
-    };
-
-    let mut large = driver(100);
-    let cached = [1, 2].map(|number| large.complete(&prompt(number, 21, 42)));
-    assert_eq!(cached, [0, 20]);
-
-    // By default, both prompts fit into 31 blocks. See `blocks_that_are_not_retained_evict_nothing`.
-    let mut small = driver(31);
-    let cached = [1, 2, 1].map(|number| small.complete(&prompt(number, 0, 42)));
-    assert!(cached[2] < 40, "{cached:?}");
-}
-
 fn with_store(groups: &[Group], store_tokens: u64) -> EngineConfig {
     EngineConfig {
         external_store: ExternalStore::with_capacity(store_tokens, BLOCK),

@@ -5,8 +5,7 @@
 //! only its latest state.
 //!
 //! A group *retains* a block if it keeps the block in the prefix cache for later requests. Full attention retains every
-//! block. The other kinds retain only what is needed to resume at two [`Checkpoints`], unless
-//! [`EngineConfig::caches_all_window_blocks`] is set.
+//! block. The other kinds retain only what is needed to resume at two [`Checkpoints`].
 //!
 //! [`KVCacheManager`]: https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/core/kv_cache_manager.py
 
@@ -40,7 +39,6 @@ pub(crate) struct Sequence {
     /// How many tokens fit into the cache, as a multiple of `block_tokens`. Later tokens take time but get no blocks.
     cacheable_tokens_max: u32,
     groups: Vec<Group>,
-    caches_all_window_blocks: bool,
     external_store: Option<ExternalStore>,
     /// One table per attention group. Empty while the request waits.
     tables: Vec<BlockTable>,
@@ -110,7 +108,6 @@ impl Sequence {
             job,
             block_tokens: config.block_tokens,
             groups: config.groups.clone(),
-            caches_all_window_blocks: config.caches_all_window_blocks,
             external_store: config.external_store.clone(),
             tables: Vec::new(),
             hit: Hit::default(),
@@ -211,12 +208,7 @@ impl Sequence {
     /// Returns whether `entry` is retained when prefixes with the given lengths, in blocks, have to stay reusable.
     fn is_retained_for(&self, entry: TableEntry, prefixes: &[u32]) -> bool {
         let group = self.groups[entry.group];
-        let retains_all = match group {
-            Group::Full => true,
-            Group::Sliding { .. } => self.caches_all_window_blocks,
-            Group::Recurrent => false,
-        };
-        if retains_all {
+        if group == Group::Full {
             return true;
         }
 

@@ -213,9 +213,6 @@ pub struct EnginePlan {
     pub transfer_tokens_per_s: u64,
     /// Attention groups and host memory.
     pub cache: CachePlan,
-    /// Whether sliding-window groups cache all their blocks, as in vLLM 0.27.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub caches_all_window_blocks: bool,
     /// The size of the shared external KV store, or `None` if the engine uses no store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external_store_tokens: Option<u64>,
@@ -262,7 +259,6 @@ impl EnginePlan {
             host_tokens_per_s: self.host_tokens_per_s,
             external_store: None,
             external_store_tokens_per_s: self.external_store_tokens_per_s,
-            caches_all_window_blocks: self.caches_all_window_blocks,
             prefill_tokens_per_s: self.prefill_tokens_per_s,
             attention_tokens: self.attention_tokens,
             chunk_tokens: self.chunk_tokens,
@@ -295,7 +291,6 @@ impl Default for EnginePlan {
             // 128 KiB per token, at 80 % of 400 Gbit/s.
             transfer_tokens_per_s: 300_000,
             cache: CachePlan::default(),
-            caches_all_window_blocks: false,
             external_store_tokens: None,
             external_store_tokens_per_s: None,
             reported_cache_tokens: None,

@@ -287,9 +287,8 @@ fn uniform_fleet(
             groups: keys.groups.clone(),
             host_blocks: in_range("host_tokens", keys.host_tokens, 0, 1 << 34)?
                 .div_ceil(block_tokens.into()),
-            has_self_describing_events: keys.self_describing_events,
+            has_self_describing_events: false,
         },
-        caches_all_window_blocks: keys.cache_all_window_blocks,
         external_store_tokens: (store_tokens > 0).then_some(store_tokens),
         external_store_tokens_per_s: keys
             .external_store_tokens_per_s

@@ -421,11 +421,6 @@ pub(super) struct EngineKeys {
     pub(super) host_tokens_per_s: Option<u64>,
     /// The KV transfer rate from prefill to decode workers. Only missing blocks are transferred. Default: `300_000`.
     pub(super) transfer_tokens_per_s: u64,
-    /// Whether KV events for offloaded blocks include their tokens. Default: `false`.
-    pub(super) self_describing_events: bool,
-    /// Whether sliding-window groups cache all their blocks, as in vLLM 0.27. Any shared prefix is then reusable at
-    /// once, but fewer prompts fit into the cache. Default: `false`.
-    pub(super) cache_all_window_blocks: bool,
     /// Total size of an [external KV store](simulator.md#external-kv-stores) such as LMCache. Workers share one store
     /// if they have the same model, attention groups and store size. Default: `0`.
     pub(super) external_store_tokens: u64,
@@ -472,8 +467,6 @@ impl Default for EngineKeys {
             host_tokens: 0,
             host_tokens_per_s: None,
             transfer_tokens_per_s: plan.transfer_tokens_per_s,
-            self_describing_events: false,
-            cache_all_window_blocks: false,
             external_store_tokens: 0,
             external_store_tokens_per_s: None,
             reported_cache_tokens: None,

@@ -28,10 +28,6 @@ pub struct CacheArgs {
     /// By default, these events only contain hashes
     #[arg(long, requires = "host_tokens")]
     pub self_describing_events: bool,
-    /// Cache all blocks of sliding-window groups, as vLLM 0.27 does. By default, only the windows at the end of a
-    /// prompt and of a shared prefix stay cached
-    #[arg(long)]
-    pub cache_all_window_blocks: bool,
     /// Size of an external KV store like LMCache, in tokens. All data-parallel ranks share the store, but separate
     /// worker processes do not. 0 disables the store
     #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
@@ -48,7 +44,6 @@ impl Default for CacheArgs {
             host_tokens: 0,
             host_tokens_per_s: None,
             self_describing_events: false,
-            cache_all_window_blocks: false,
             external_store_tokens: 0,
             external_store_tokens_per_s: None,
         }
@@ -67,7 +62,6 @@ impl CacheArgs {
             host_tokens: self.host_tokens,
             host_tokens_per_s: self.host_tokens_per_s,
             has_self_describing_events: self.self_describing_events,
-            caches_all_window_blocks: self.cache_all_window_blocks,
             external_store: ExternalStore::with_capacity(self.external_store_tokens, block_tokens),
             external_store_tokens_per_s: self.external_store_tokens_per_s,
             ..EngineConfig::default()
