@@ -30,9 +30,8 @@ enum Kind {
     Chat,
     /// Closed loop: agents with three system prompts, and ample KV cache headroom
     Agents,
-    /// Like `agents` with smaller caches, while one engine is added and another is drained
-    AddedAndDrained,
-    /// Like `added-and-drained`, with a single 8,000-token system prompt and short turns
+    /// Like `agents`, with smaller caches, one 8,000-token system prompt and short turns. One engine is added and
+    /// another is drained
     SharedPrefix,
     /// Closed loop: 28 agents that fill the caches. With --clients 60, they do not fit
     SmallCaches,
@@ -58,7 +57,7 @@ impl Kind {
         match self {
             Self::Agentic => workload::Kind::CodingAgents.shape().with_think_s(1.5),
             Self::Chat => workload::Kind::ShortChat.shape().with_think_s(1.5),
-            Self::Agents | Self::AddedAndDrained => agents,
+            Self::Agents => agents,
             Self::SharedPrefix => Shape {
                 prefixes: 1,
                 shared_prefix: Distribution::constant(8_000),
@@ -96,9 +95,8 @@ fn with_defaults(arg: Arg) -> Arg {
         "seconds",
     ];
     // One row per workload, with one column per entry in `IDS`.
-    const DEFAULTS: [(&str, [&str; 4]); 5] = [
+    const DEFAULTS: [(&str, [&str; 4]); 4] = [
         ("agents", ["400000", "2000", "100", "210"]),
-        ("added-and-drained", ["80000", "2000", "100", "210"]),
         ("shared-prefix", ["80000", "2000", "100", "210"]),
         ("small-caches", ["36000", "6000", "100", "210"]),
         ("documents", ["64000", "3000", "100", "210"]),
@@ -161,7 +159,7 @@ impl BenchmarkArgs {
                     },
                 )
             }
-            Kind::Agents | Kind::AddedAndDrained | Kind::SharedPrefix | Kind::SmallCaches => {
+            Kind::Agents | Kind::SharedPrefix | Kind::SmallCaches => {
                 // Generate more conversations than the clients can finish. The pauses alone make an average
                 // conversation last at least 10 s.
                 let sessions_per_client = self.seconds as usize / 8 + 2;
@@ -207,7 +205,7 @@ pub(super) async fn run(args: &BenchmarkArgs) -> Result<ExitCode> {
 
 /// Measures each installed method in turn. For an open loop, also appends the best possible cache hit rate.
 async fn measure_all(args: &BenchmarkArgs, load: &Load) -> Result<Vec<Run>> {
-    let has_scaling = matches!(args.workload, Kind::AddedAndDrained | Kind::SharedPrefix);
+    let has_scaling = args.workload == Kind::SharedPrefix;
 
     let mut runs = Vec::new();
     for method in installed(&args.methods, &args.options) {

@@ -8,8 +8,7 @@ use serde_json::json;
 /// Returns the flags that enable admission control for workers with this engine. `sessions_max` limits the
 /// sessions that the instance keeps active on each worker.
 pub(crate) fn flags(engine: &EngineConfig, sessions_max: Option<usize>) -> [String; 2] {
-    let costs = &engine.costs;
-    let step_s = (engine.decode_step_us + costs.step_overhead_us) as f64 / 1e6;
+    let step_s = engine.decode_step_us as f64 / 1e6;
     let token_s = reciprocal(engine.prefill_tokens_per_s.into());
     // A prompt of n tokens has n² / 2 pairs of tokens.
     let squared_token_s = token_s * reciprocal(engine.attention_tokens.into()) / 2.0;
@@ -31,7 +30,7 @@ pub(crate) fn flags(engine: &EngineConfig, sessions_max: Option<usize>) -> [Stri
         "admission_waiting_request_threshold": 4,
 
         "prefill_cost_model": {
-            "intercept_seconds": costs.request_overhead_us as f64 / 1e6,
+            "intercept_seconds": 0.0,
             "linear_seconds_per_1k_tokens": token_s * 1e3,
             "quadratic_seconds_per_1k_tokens_squared": squared_token_s * 1e6,
             // The fraction of the decode throughput that remains during a prefill.
@@ -39,7 +38,7 @@ pub(crate) fn flags(engine: &EngineConfig, sessions_max: Option<usize>) -> [Stri
         },
         "decode_throughput_model": {
             "fixed_step_seconds": step_s,
-            "batch_step_seconds_per_request": costs.decode_per_request_us as f64 / 1e6,
+            "batch_step_seconds_per_request": 0.0,
             "context_step_seconds_per_token": reciprocal(engine.decode_read_tokens_per_s),
         },
     });

@@ -8,7 +8,6 @@ use covey_engine::EngineConfig;
 
 use super::WorkerError;
 use super::cache_args::CacheArgs;
-use super::cost_args::{CostArgs, parse_step_ms_as_us};
 use super::kv::KvArgs;
 use super::transfer::Mode;
 
@@ -57,9 +56,6 @@ pub struct WorkerArgs {
     /// Minimum step time in milliseconds. Each decoding request generates one token per step
     #[arg(long = "decode-step-ms", value_name = "MS", default_value = "12", value_parser = parse_step_ms_as_us)]
     pub decode_step_us: u64,
-    /// Overheads and batch-dependent costs.
-    #[command(flatten)]
-    pub costs: CostArgs,
     /// Maximum number of running requests
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
     pub running_max: u32,
@@ -106,9 +102,16 @@ impl WorkerArgs {
             chunk_tokens: self.chunk_tokens,
             decode_read_tokens_per_s: self.decode_read_tokens_per_s,
             decode_step_us: self.decode_step_us,
-            costs: self.costs.step_costs(),
             running_max: self.running_max as usize,
             ..self.cache.engine_config(self.block_tokens)?
         })
+    }
+}
+
+/// Converts a step time from milliseconds to microseconds. Zero is rejected, because it would disable batching.
+fn parse_step_ms_as_us(text: &str) -> Result<u64, &'static str> {
+    match text.parse::<f64>() {
+        Ok(ms) if (0.01..=60_000.0).contains(&ms) => Ok((ms * 1e3).round() as u64),
+        _ => Err("expected a number of milliseconds from 0.01 to 60000"),
     }
 }

@@ -37,19 +37,6 @@ pub struct CacheArgs {
     pub external_store_tokens_per_s: Option<u64>,
 }
 
-impl Default for CacheArgs {
-    fn default() -> Self {
-        Self {
-            groups: vec![Group::Full],
-            host_tokens: 0,
-            host_tokens_per_s: None,
-            self_describing_events: false,
-            external_store_tokens: 0,
-            external_store_tokens_per_s: None,
-        }
-    }
-}
-
 impl CacheArgs {
     /// Applies these arguments to the default engine configuration. Fails if there are no groups, or too many.
     pub(super) fn engine_config(&self, block_tokens: u32) -> Result<EngineConfig, WorkerError> {

@@ -21,7 +21,6 @@ mod args;
 mod cache_args;
 mod completion;
 mod control;
-mod cost_args;
 mod driver;
 mod error;
 mod handlers;
