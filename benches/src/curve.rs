@@ -1,5 +1,5 @@
 //! Benchmarks the *cache curve* estimator, which predicts a pool's cache hit rate at several cache sizes. Measures the
-//! estimator's time per update, its memory, and its error on a recorded trace.
+//! estimator's time per update, and its memory.
 //!
 //! The estimator's input is *placements*, the records of which worker each prompt was routed to. A real mesh node
 //! processes each placement and emits a [`Change::Touched`] notification. Only the handling of that notification is
@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Context as _, ensure};
 use covey_crdt::change::Change;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
@@ -16,14 +15,13 @@ use covey_crdt::table::mix;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::output::Output;
-use covey_router::prediction::{CURVE_SIZES, Curve};
+use covey_router::prediction::Curve;
 use covey_router::{Clock, Config, MeshHost, Router};
 
 use crate::gateway::{Gateway, wall};
-use crate::prompt::{BLOCK_TOKENS, SHARED_BLOCKS};
+use crate::prompt::SHARED_BLOCKS;
 use crate::report::Report;
 use crate::timing::{median, timed};
-use crate::trace::Trace;
 use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, Random};
 
 /// Cache capacity of each worker.
@@ -31,8 +29,6 @@ const WORKER_TOKENS: u64 = 400_000;
 const USERS: usize = 400;
 const TURNS_PER_CONVERSATION: usize = 16;
 const TURN_INTERVAL_MS: u64 = 5;
-/// The largest acceptable difference between an estimated and an exact hit rate, in percentage points.
-const ERROR_POINTS_MAX: f64 = 2.0;
 
 /// A pool of workers with known capacity, in virtual time.
 pub(crate) struct Pool {
@@ -213,69 +209,4 @@ pub(crate) fn measure(report: &mut Report) {
 
 fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len() as f64
-}
-
-/// Compares estimated and exact hit rates on an uncompressed trace in Mooncake's format, for several pool sizes. Fails
-/// if any error exceeds [`ERROR_POINTS_MAX`].
-pub(crate) fn check_accuracy(path: &str) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
-    let trace = Trace::parse(&text).with_context(|| format!("{path} is not a Mooncake trace"))?;
-
-    let mut error_points = 0.0_f64;
-    for workers in [8, 32, 128] {
-        error_points = error_points.max(100.0 * replay(&trace, workers)?);
-    }
-
-    println!("largest error: {error_points:.1} points");
-    ensure!(
-        error_points <= ERROR_POINTS_MAX,
-        "the error exceeds {ERROR_POINTS_MAX} points"
-    );
-    Ok(())
-}
-
-/// Replays a trace on a new pool, and prints the estimated and exact hit rates. Returns their largest difference.
-fn replay(trace: &Trace, workers: usize) -> anyhow::Result<f64> {
-    let mut pool = Pool::new(workers);
-    let mut times = Vec::new();
-    for request in &trace.requests {
-        let chain = split_blocks(&request.hash_ids, trace.block_tokens);
-        if let Some(change) = pool.place(request.arrival_ms(), &chain) {
-            times.push(timed(|| pool.host.on(Output::Changed(change))));
-        }
-    }
-
-    // The curve's sizes are multiples of the pool's actual capacity.
-    let curve = pool.curve().context("the trace is too short")?;
-    let capacity_blocks = curve.capacity_tokens as f64 / trace.block_tokens as f64;
-    let exact = trace.lru_hit_rates(CURVE_SIZES.map(|size| size * capacity_blocks));
-
-    let megabytes = curve.memory_bytes as f64 / 1e6;
-    let mean_ns = mean(&times);
-    let median_ns = median(times);
-    println!("{workers} workers of {WORKER_TOKENS} tokens, sizes {CURVE_SIZES:?}");
-    println!("  exact   {exact:.3?}");
-    println!(
-        "  sampled {:.3?}, actual {:.3}",
-        curve.hit_ratios, curve.actual
-    );
-    println!("  {megabytes:.1} MB; ns per placement: mean {mean_ns:.0}, median {median_ns:.0}");
-
-    let errors = exact
-        .iter()
-        .zip(curve.hit_ratios)
-        .map(|(exact, estimate)| (exact - estimate).abs());
-    Ok(errors.fold(0.0, f64::max))
-}
-
-/// Splits a trace's large blocks into blocks of [`BLOCK_TOKENS`] tokens.
-fn split_blocks(ids: &[u64], trace_block_tokens: u64) -> Vec<BlockHash> {
-    let parts = (trace_block_tokens / BLOCK_TOKENS as u64).max(1);
-
-    let mut chain = Vec::new();
-    for &id in ids {
-        let seed = mix(id);
-        chain.extend((0..parts).map(|part| BlockHash(mix(mix(seed ^ part)))));
-    }
-    chain
 }

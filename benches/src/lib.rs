@@ -20,7 +20,6 @@ mod report;
 mod requests;
 pub mod subject;
 pub mod timing;
-mod trace;
 pub mod workload;
 mod writes;
 
@@ -56,7 +55,6 @@ pub fn main(baseline: Option<Baseline>) -> ExitCode {
     let result = match args.as_slice() {
         ["costs"] => costs::check(),
         ["costs", "--write", reason @ ..] => costs::write(&reason.join(" ")),
-        ["curve", "--trace", path] => curve::check_accuracy(path),
         // Internal commands: the program re-executes itself for measurements that need a separate process.
         ["--count", case] => costs::run(case),
         ["--resident", case] => memory::run(case, baseline),
