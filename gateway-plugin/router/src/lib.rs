@@ -33,9 +33,7 @@ mod tests;
 mod tuning;
 pub mod workers;
 
-pub use self::accuracy::{
-    ERROR_BUCKETS_TOKENS, MissEvidence, MissesByCause, PredictionStats, Predictions,
-};
+pub use self::accuracy::{MissEvidence, MissesByCause};
 pub use self::clock::{Clock, IDLE_TICK, Instant, TICK, micros};
 pub use self::config::{
     Config, InvalidConfig, InvalidWorker, MeshSettings, Policy, ReuseSettings, Role, RoutingMode,
@@ -46,8 +44,7 @@ pub use self::engine::{ANY_MODEL, Endpoint, EndpointError, EngineMetrics, KvEven
 pub use self::host::MeshHost;
 pub use self::load::concurrency_limit;
 pub use self::mesh::{
-    DELAY_BOUNDS_MS, MeshEventCounters, MeshEventCounts, MeshLink, Sink, Subscriptions,
-    VIEW_AGE_MAX, View,
+    DELAY_BOUNDS_MS, MeshEventCounts, MeshLink, Sink, Subscriptions, VIEW_AGE_MAX, View,
 };
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;

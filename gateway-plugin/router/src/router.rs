@@ -14,12 +14,12 @@ use covey_prompt::{Api, Object, PromptFormat, Request, Tenant, TokenizeError};
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 
-use crate::accuracy::PredictionStats;
 use crate::clock::{Clock, Instant};
 use crate::config::{Config, InvalidConfig, SharedConfig};
 use crate::engine::any_model;
 use crate::host::MeshHost;
-use crate::mesh::{MeshEventCounters, MeshEventCounts, MeshLink, Subscriptions};
+use crate::index::UnknownRule;
+use crate::mesh::{MeshEventCounts, MeshLink, Subscriptions};
 use crate::probes::Probes;
 use crate::registers::Topic;
 use crate::rejection::Rejection;
@@ -48,7 +48,7 @@ pub struct Router {
     pub(crate) schedulers: Arc<Schedulers>,
     probes: Arc<Probes>,
     pub(crate) dispatcher: Arc<Dispatcher>,
-    mesh_events: Arc<MeshEventCounters>,
+    mesh_events: Arc<Mutex<MeshEventCounts>>,
     untokenized: [AtomicU64; TokenizeError::COUNT],
 }
 
@@ -529,13 +529,13 @@ impl Router {
     /// Returns the counts of the mesh node's events, over all its replica IDs.
     #[must_use]
     pub fn mesh_events(&self) -> MeshEventCounts {
-        self.mesh_events.snapshot()
+        self.mesh_events.lock().clone()
     }
 
-    /// Returns the comparison of predicted and reported cached tokens.
+    /// Returns how many requests were routed without their worker's KV events, because `rule` is unknown.
     #[must_use]
-    pub fn predictions(&self) -> PredictionStats {
-        self.scorer.predictions.snapshot()
+    pub fn unknown_rule_requests(&self, rule: UnknownRule) -> u64 {
+        self.scorer.unknown_rule_requests(rule)
     }
 
     /// Returns the numbers of this gateway's pending prompts.

@@ -1,99 +1,74 @@
 //! Metrics about mesh convergence, the local replica, the clock and protocol events. Unknown values are omitted (I12).
 //!
 //! Each gateway holds a *replica* of the shared coverage, and an *op* is one update to it. A *feed* carries one
-//! worker's KV events. *Repair* (anti-entropy) fetches missing state from a peer in *segments*.
+//! worker's KV events. *Repair* (anti-entropy) fetches missing state from a peer.
 
 use std::fmt::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use covey_mesh::status::{Phase, Status};
+use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEventKind, RepairReason};
+use covey_mesh::status::Status;
 use covey_router::{DELAY_BOUNDS_MS, MeshEventCounts};
-use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict, phase_name};
-use strum::VariantArray as _;
+use covey_status::{MeshSnapshot, SILENT_MS_MAX, Verdict};
+use strum::{VariantArray as _, VariantNames as _};
 
 use super::incidents;
 use crate::telemetry::page::{Page, flag};
 
 /// Mesh events that have a dedicated counter without labels, as (metric name, help text, event kind).
-const PLAIN_COUNTERS: [(&str, &str, &str); 12] = [
+const PLAIN_COUNTERS: [(&str, &str, MeshEventKind); 8] = [
     (
         "covey_mesh_peers_refused",
         "Peers refused because they belong to another cluster",
-        "other_cluster",
+        MeshEventKind::OtherCluster,
     ),
     (
         "covey_mesh_digest_mismatches",
         "Times an in-sync peer had the same ops but a different digest; must be 0",
-        "digest_mismatch",
+        MeshEventKind::DigestMismatch,
     ),
     (
         "covey_mesh_pulled_logs",
         "Logs requested from a peer because of a gap",
-        "pulled_logs",
+        MeshEventKind::Pulled,
     ),
     (
         "covey_mesh_repairs_deferred",
         "Repair requests deferred by a busy peer",
-        "repair_deferred",
-    ),
-    (
-        "covey_mesh_repair_replies",
-        "Replies received in completed repair sessions",
-        "repair_replies",
-    ),
-    (
-        "covey_feed_ops_applied",
-        "KV event ops received from other gateways and applied",
-        "feed_ops",
-    ),
-    (
-        "covey_feed_hashes_applied",
-        "Block hashes added or removed by KV event ops from other gateways",
-        "feed_hashes",
+        MeshEventKind::RepairDeferred,
     ),
     (
         "covey_feed_generations",
         "Feed generations started after lost events or a conflict",
-        "generations",
+        MeshEventKind::Generation,
     ),
     (
         "covey_feed_conflicts",
         "Times a peer had different state at the same feed position; must be 0",
-        "feed_conflicts",
+        MeshEventKind::FeedConflict,
     ),
     (
         "covey_feed_taken_over",
         "KV event ops that this gateway published while on standby",
-        "taken_over",
+        MeshEventKind::TakenOver,
     ),
     (
         "covey_feed_ops_dropped",
         "KV event ops dropped because the feed moved to another gateway or a queue was full",
-        "feed_ops_dropped",
-    ),
-    (
-        "covey_feed_fetched_bytes",
-        "Bytes of complete feeds received from peers",
-        "fetched_feed_bytes",
+        MeshEventKind::FeedOpDropped,
     ),
 ];
 
 /// Event kinds that [`events`] exports with labels, or that the network driver counts. Kinds in neither list go into
 /// the catch-all counter in [`other_events`].
-const EXPORTED_ELSEWHERE: [&str; 13] = [
-    "applied",
-    "duplicate_ops",
-    "dropped",
-    "repair_started",
-    "repair_done",
-    "repair_aborted",
-    "repair_request_bytes",
-    "repair_reply_bytes",
-    "repair_content_bytes",
-    "repair_segments",
-    "repair_segments_new",
-    "sent_frames",
-    "sent_bytes",
+const EXPORTED_ELSEWHERE: [MeshEventKind; 7] = [
+    MeshEventKind::Applied,
+    MeshEventKind::Duplicate,
+    MeshEventKind::Dropped,
+    MeshEventKind::RepairStarted,
+    MeshEventKind::RepairDone,
+    MeshEventKind::RepairAborted,
+    MeshEventKind::Sent,
 ];
 
 /// Writes the fleet statistics, incidents, convergence verdict and local node state.
@@ -128,20 +103,6 @@ pub(super) fn write(
             .iter()
             .map(|candidate| (candidate.name(), *candidate == verdict)),
     )?;
-    if verdict != Verdict::Unknown {
-        page.gauge(
-            "covey_mesh_converged",
-            "1 if the verdict is converged; absent if it is unknown",
-            flag(verdict == Verdict::Converged),
-        )?;
-    }
-    if let Some(ms) = snapshot.and_then(|snapshot| snapshot.verdict.converged_ms) {
-        page.gauge(
-            "covey_mesh_last_converged_timestamp_seconds",
-            "When the mesh was last seen converged",
-            ms as f64 / 1e3,
-        )?;
-    }
 
     let recovery = snapshot.and_then(|snapshot| snapshot.network.last_recovery);
     page.labeled_gauges(
@@ -171,20 +132,12 @@ pub(super) fn write(
     node(page, status, status_age)
 }
 
-/// Writes the local mesh node's responsiveness, sync phase, wall clock and replica size.
+/// Writes the local mesh node's responsiveness, wall clock, index size and name conflict.
 fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<(), Error> {
     page.gauge(
         "covey_mesh_silent_seconds",
         "Seconds since the mesh thread responded; above 1, routing uses load alone",
         status_age.as_secs_f64(),
-    )?;
-
-    let phases = [Phase::Joining, Phase::Clean, Phase::Dirty];
-    page.state_set(
-        "covey_mesh_phase",
-        "1 for the replica's current sync phase",
-        "phase",
-        phases.map(|phase| (phase_name(phase), status.phase == phase)),
     )?;
 
     if let Some(ms) = status.clock_ahead_ms {
@@ -195,7 +148,16 @@ fn node(page: &mut Page<'_>, status: &Status, status_age: Duration) -> Result<()
         )?;
     }
 
-    replica(page, status)
+    page.gauge(
+        "covey_mesh_blocks",
+        "Indexed blocks across all worker caches",
+        status.blocks as f64,
+    )?;
+    page.gauge(
+        "covey_mesh_name_shared",
+        "1 while another live gateway has the same name",
+        flag(status.shares_name),
+    )
 }
 
 fn is_recent(snapshot: &MeshSnapshot) -> bool {
@@ -204,63 +166,9 @@ fn is_recent(snapshot: &MeshSnapshot) -> bool {
     now_ms.saturating_sub(u128::from(snapshot.t_ms)) <= u128::from(SILENT_MS_MAX)
 }
 
-/// Writes the local replica's size and activity.
-fn replica(page: &mut Page<'_>, status: &Status) -> Result<(), Error> {
-    for (name, help, value) in [
-        (
-            "covey_mesh_workers",
-            "Workers in the replica",
-            status.workers,
-        ),
-        (
-            "covey_mesh_holders",
-            "Worker caches (holders) that have indexed blocks",
-            status.holders,
-        ),
-        (
-            "covey_mesh_blocks",
-            "Indexed blocks across all worker caches",
-            status.blocks,
-        ),
-        (
-            "covey_mesh_ops_held",
-            "Ops buffered until earlier ops or block hashes arrive, or their time has come",
-            status.ops_held,
-        ),
-        (
-            "covey_mesh_log_bytes",
-            "Size of the retained op logs",
-            status.log_bytes,
-        ),
-        (
-            "covey_mesh_replica_ids",
-            "Replica IDs in the version vector",
-            status.replica_ids,
-        ),
-        (
-            "covey_mesh_name_shared",
-            "1 while another live gateway has the same name",
-            u64::from(status.shares_name),
-        ),
-        (
-            "covey_mesh_repairing",
-            "1 while this gateway is repairing its replica",
-            u64::from(status.repairing),
-        ),
-    ] {
-        page.gauge(name, help, value as f64)?;
-    }
-
-    page.counter(
-        "covey_mesh_ops_applied",
-        "Ops applied under this replica ID",
-        status.ops_applied,
-    )
-}
-
 /// Writes the mesh event counters, which accumulate over the process's lifetime.
 pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let count = |kind: &str| mesh_events.get(kind, "");
+    let count = |kind| mesh_events.get(kind, "");
     for (name, help, kind) in PLAIN_COUNTERS {
         page.counter(name, help, count(kind))?;
     }
@@ -270,84 +178,68 @@ pub(super) fn events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Resu
         "Ops received from peers: applied, or already known (duplicate)",
         "use",
         [
-            ("applied", count("applied")),
-            ("duplicate", count("duplicate_ops")),
+            ("applied", count(MeshEventKind::Applied)),
+            ("duplicate", count(MeshEventKind::Duplicate)),
         ],
     )?;
     page.counters(
         "covey_mesh_ops_unpublished",
         "Local ops that were not published, by reason",
         "reason",
-        by_reason(mesh_events, "dropped"),
+        by_reason(mesh_events, MeshEventKind::Dropped, DropReason::VARIANTS),
     )?;
 
     page.counters(
         "covey_mesh_repairs_started",
         "Repair sessions started by this gateway, by reason",
         "reason",
-        by_reason(mesh_events, "repair_started"),
+        by_reason(
+            mesh_events,
+            MeshEventKind::RepairStarted,
+            RepairReason::VARIANTS,
+        ),
     )?;
-    let done = [("done", count("repair_done"))];
+    let done = [("done", count(MeshEventKind::RepairDone))];
     page.counters(
         "covey_mesh_repairs_ended",
         "Finished repair sessions, by outcome: done, or the abort reason",
         "outcome",
-        done.into_iter()
-            .chain(by_reason(mesh_events, "repair_aborted")),
-    )?;
-
-    let all = count("repair_segments");
-    let new = count("repair_segments_new");
-    page.counters(
-        "covey_mesh_repair_segments",
-        "Segments received in completed repair sessions: new, or already known",
-        "use",
-        [("new", new), ("known", all.saturating_sub(new))],
-    )?;
-
-    let parts = [
-        ("request", "repair_request_bytes"),
-        ("reply", "repair_reply_bytes"),
-        ("content", "repair_content_bytes"),
-    ];
-    page.counters(
-        "covey_mesh_repair_bytes",
-        "Bytes transferred in completed repair sessions, by message part",
-        "part",
-        parts.map(|(part, kind)| (part, count(kind))),
+        done.into_iter().chain(by_reason(
+            mesh_events,
+            MeshEventKind::RepairAborted,
+            AbortReason::VARIANTS,
+        )),
     )?;
 
     other_events(page, mesh_events)
 }
 
-/// Returns the counts for one event kind, by reason.
-fn by_reason<'a>(
-    mesh_events: &'a MeshEventCounts,
-    wanted: &'a str,
-) -> impl Iterator<Item = (&'a str, u64)> {
-    mesh_events
-        .counts
+/// Returns one event kind's count for each of `reasons`, including the counts that are still 0.
+fn by_reason(
+    mesh_events: &MeshEventCounts,
+    kind: MeshEventKind,
+    reasons: &'static [&'static str],
+) -> impl Iterator<Item = (&'static str, u64)> {
+    reasons
         .iter()
-        .filter(move |(kind, ..)| *kind == wanted)
-        .map(|(_, reason, count)| (*reason, *count))
+        .map(move |reason| (*reason, mesh_events.get(kind, reason)))
 }
 
-fn has_dedicated_metric(kind: &str) -> bool {
+fn has_dedicated_metric(kind: MeshEventKind) -> bool {
     EXPORTED_ELSEWHERE.contains(&kind)
         || PLAIN_COUNTERS.iter().any(|(.., counted)| *counted == kind)
 }
 
 /// Writes the catch-all counter for the remaining event kinds, and the propagation delay histogram.
 fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<(), Error> {
-    let others = mesh_events
-        .counts
+    let others = MeshEventKind::VARIANTS
         .iter()
-        .filter(|(kind, ..)| !has_dedicated_metric(kind))
-        .copied();
-    page.counters_by_two(
+        .filter(|kind| !has_dedicated_metric(**kind))
+        .map(|kind| (<&str>::from(kind), mesh_events.get(*kind, "")));
+    page.counters(
         "covey_mesh_events",
-        "Mesh events that have no dedicated counter, by kind and reason",
-        ["kind", "reason"],
+        "Mesh events that have no dedicated counter, by kind",
+        "kind",
         others,
     )?;
 
@@ -363,26 +255,4 @@ fn other_events(page: &mut Page<'_>, mesh_events: &MeshEventCounts) -> Result<()
         mesh_events.delays.iter().sum(),
         &buckets,
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use covey_router::MeshEventCounters;
-
-    use super::*;
-
-    #[test]
-    fn all_listed_kinds_of_events_exist() {
-        let mesh_events = MeshEventCounters::default().snapshot();
-        for kind in PLAIN_COUNTERS
-            .iter()
-            .map(|(.., kind)| kind)
-            .chain(&EXPORTED_ELSEWHERE)
-        {
-            assert!(
-                mesh_events.counts.iter().any(|(known, ..)| known == kind),
-                "there are no mesh events of the kind {kind}"
-            );
-        }
-    }
 }
