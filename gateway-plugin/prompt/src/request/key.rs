@@ -90,6 +90,21 @@ impl RequestKey {
         }
     }
 
+    /// Lengthens the prompt by `tokens`. In a byte keyspace, each ID is hashed as four bytes.
+    pub fn append_tokens(&mut self, tokens: &[u32]) {
+        let added_units = match self.keyspace.unit {
+            Unit::Tokens => tokens.len(),
+            Unit::Bytes => size_of_val(tokens),
+        };
+
+        let mut chain = self.chain.to_vec();
+        let mut hasher = self.hasher.clone();
+        hasher.tokens(tokens, &mut chain);
+
+        let units = self.length.units() + added_units as u64;
+        *self = Self::new(&self.keyspace, &chain, units, hasher);
+    }
+
     /// Returns the keyspace of the hashes.
     #[must_use]
     pub const fn keyspace(&self) -> &Arc<Keyspace> {
