@@ -1,15 +1,36 @@
-//! Uses only the prefix matches, as a gateway with its own tokenizer, worker list and routing policy would.
+//! A gateway with its own tokenizer, worker list and routing policy needs two calls per request: `lookup` and `record`.
 //!
 //! Each input line holds the token IDs of one prompt. The program prints the worker that it would choose, and how many
-//! of the tokens that worker has cached.
+//! of the tokens that worker can reuse.
 
 use std::error::Error;
 use std::io::{BufRead, Write, stdin, stdout};
 
 use covey::{
-    Config, End, EngineMetrics, Member, MeshSettings, ModelName, NetConfig, Prompt, Subset,
-    WorkerSpec, derive_hash_key, load_secret,
+    Config, End, EngineMetrics, Member, MeshSettings, ModelName, NetConfig, Prompt, UnknownWorker,
+    WorkerId, WorkerSpec, derive_hash_key, load_secret,
 };
+
+/// Routes one prompt, and returns its worker with the tokens that it can reuse there.
+fn route(
+    member: &Member,
+    prompt: Prompt<'_>,
+    next_in_turn: &WorkerId,
+) -> Result<(WorkerId, u64), UnknownWorker> {
+    let lookup = member.lookup(prompt);
+
+    // The policy is yours. This one takes the longest prefix, and falls back to round robin.
+    let (worker, reused_tokens) = match lookup.holders.first() {
+        Some(best) => (&best.worker, best.tokens()),
+        None => (next_in_turn, 0),
+    };
+
+    let lease = member.record(&lookup, worker)?;
+    // A real gateway would send the request here. If that failed, it would just drop the lease.
+    lease.finish(End::Completed);
+
+    Ok((worker.clone(), reused_tokens))
+}
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<_> = std::env::args().skip(1).collect();
@@ -52,19 +73,12 @@ pub(crate) fn run(
     }
 
     for (line, next) in input.lines().zip(workers.iter().cycle()) {
-        let tokens: Result<Vec<u32>, _> = line?.split_whitespace().map(str::parse).collect();
-        let mut request = member.request(Prompt::tokens(model, &tokens?));
-
-        // Choose the worker with the longest cached prefix, and fall back to round robin.
-        let (worker, cached) = match member.prefix_matches(&request).into_iter().next() {
-            Some(best) => (best.worker, best.cached_tokens),
-            None => (next.id.clone(), 0),
-        };
-
-        request.subset = Some(Subset::of([worker.clone()]));
-        let lease = member.route(request)?;
-        writeln!(output, "{worker} {cached}")?; // A real gateway would send the request here.
-        lease.finish(End::Completed);
+        let tokens: Vec<u32> = line?
+            .split_whitespace()
+            .map(str::parse)
+            .collect::<Result<_, _>>()?;
+        let (worker, reused_tokens) = route(&member, Prompt::tokens(model, &tokens), &next.id)?;
+        writeln!(output, "{worker} {reused_tokens}")?;
     }
 
     member.leave().wait();

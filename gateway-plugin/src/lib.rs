@@ -6,12 +6,12 @@
 //! mesh with `covey gateway`.
 //!
 //! # If your gateway watches its workers
-//! A [`Member`] selects workers and applies admission control. It never contacts a worker, so any transport works. It
-//! needs no Cargo features, and installs no process-wide state.
+//! A [`Member`] never contacts a worker, so any transport works. It needs no Cargo features, and installs no process-wide
+//! state. To keep your own routing policy, you need two calls per request: [`Member::lookup`] and [`Member::record`].
 //!
 //! ```no_run
 //! # use covey::*;
-//! # async fn example(tokens: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
+//! # fn example(tokens: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
 //! let seeds = vec!["gateway-1:7080".to_owned()];
 //! let net = NetConfig::new("10.0.1.2:7080".parse()?, seeds, load_secret("mesh.secret".as_ref())?);
 //! let hash_key = parse_hash_key(&std::fs::read("hash.key")?).ok_or("not a key")?;
@@ -24,14 +24,17 @@
 //! member.report_metrics(&worker, EngineMetrics::default().with_cache_tokens(1_000_000));
 //!
 //! // For each request.
-//! let request = member.request(Prompt::tokens("my-model", tokens));
-//! let mut lease = member.dispatch(request).lease().await?;
-//! // Send the request to `lease.target().id`, and report its progress.
+//! let lookup = member.lookup(Prompt::tokens("my-model", tokens));
+//! let chosen = lookup.holders.first().map_or(&worker, |holder| &holder.worker);
+//! let mut lease = member.record(&lookup, chosen)?;
+//! // Send the request to that worker, and report its progress.
 //! lease.first_token();
 //! lease.finish(End::Completed);
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! To let Covey select the worker and apply admission control, call [`Member::dispatch`] instead.
 //!
 //! # If Covey should watch the workers
 //! `Covey`, behind the `routing` feature, is a member that also runs health checks, reads the metrics of HTTP workers
@@ -77,13 +80,13 @@ pub use covey_prompt::{Api, Content, Request, Subset, Tenant, Usage, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
 pub use covey_router::{
-    ANY_MODEL, Config, Dispatch, End, Endpoint, EngineMetrics, Failure, InvalidConfig,
+    ANY_MODEL, Config, Dispatch, End, Endpoint, EngineMetrics, Failure, Holder, InvalidConfig,
     KvEventSource, Lease, LimitReached, MeshSettings, Permit, Policy, RateLimits, Rejection, Role,
-    RoutingMode, TokenSettings, Transfer, WorkerSpec,
+    RoutingMode, TokenSettings, Transfer, UnknownWorker, WorkerSpec,
 };
 
 pub use self::hash_key::parse_hash_key;
-pub use self::member::{Leaving, Member, PrefixMatch, Prompt};
+pub use self::member::{IntoRequest, Leaving, Lookup, Member, Prompt};
 #[cfg(feature = "routing")]
 pub use self::runtime::Covey;
 pub use self::start_error::StartError;

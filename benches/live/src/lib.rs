@@ -9,6 +9,7 @@ mod envoy;
 mod events;
 mod hyper_proxy;
 mod idle;
+mod lookup;
 mod network;
 mod routers;
 mod scaling;
@@ -58,6 +59,8 @@ enum Command {
     Streams(Box<streams::StreamsArgs>),
     /// Measure the overhead of an idle mesh on its gateways and workers
     Idle(Box<idle::IdleArgs>),
+    /// Measure the library's lookup of 20,000 token IDs, directly and by way of JSON
+    Lookup,
     /// Compare the simulator's mesh traffic and delays with real gateways behind a UDP relay
     Network(network::NetworkArgs),
     /// Compare predictions from KV events with the engines' reports, while caches are full and processes fail
@@ -92,6 +95,7 @@ impl Command {
                 Self::HyperProxy(args) => hyper_proxy::run(args).await,
                 Self::Streams(args) => streams::run(args).await,
                 Self::Idle(args) => idle::run(args).await,
+                Self::Lookup => lookup::run().await,
                 Self::Network(args) => network::run(args).await,
                 Self::Events(args) => events::run(args).await,
                 Self::Envoy(args) => envoy::run(args).await,

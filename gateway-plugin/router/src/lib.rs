@@ -51,13 +51,13 @@ pub use self::mesh::{
 };
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;
-pub use self::rejection::Rejection;
+pub use self::rejection::{Rejection, UnknownWorker};
 pub use self::request::{Dispatch, ENGINE_START_MAX, Lease, Stall, is_client_retry, session};
 pub use self::router::Router;
 pub use self::scheduler::{OUTAGE_GRACE, QueueLengths};
 pub use self::scoring::{
-    Candidate, Decision, Outcome, PendingCounts, Prediction, Reason, ScoreTerms, Shadow, Wait,
-    eviction_cost,
+    Candidate, Decision, Holder, Outcome, PendingCounts, Prediction, Reason, ScoreTerms, Shadow,
+    Wait, eviction_cost,
 };
 pub use self::slo::{PartialSlo, Slo};
 pub use self::tenants::{Allowance, Limit, LimitReached, Permit, RateLimiter, RateLimits, Shares};

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use covey_crdt::id::WorkerId;
+
 use crate::workers::Ineligible;
 
 /// Reason why a request gets no worker. The messages contain no addresses, so clients can read them.
@@ -51,6 +53,11 @@ impl Rejection {
         }
     }
 }
+
+/// The caller has chosen a worker that is not among this gateway's workers. Fault: the caller. Nothing was recorded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the worker {0} is not among this gateway's workers")]
+pub struct UnknownWorker(pub WorkerId);
 
 fn listed(reasons: &BTreeMap<Ineligible, usize>) -> String {
     if reasons.is_empty() {

@@ -22,10 +22,10 @@ use crate::host::MeshHost;
 use crate::mesh::{MeshEventCounters, MeshEventCounts, MeshLink, Subscriptions};
 use crate::probes::Probes;
 use crate::registers::Topic;
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, UnknownWorker};
 use crate::request::{Dispatch, Dispatcher, Lease};
 use crate::scheduler::{Environment, Limits, QueueLengths, Schedulers};
-use crate::scoring::{Attempt, PendingCounts, Scorer};
+use crate::scoring::{Attempt, Holder, PendingCounts, Scorer, find_holders};
 use crate::tenants::{Accounts, RateLimiter};
 use crate::workers::{Drain, Fleet, FleetSnapshot, Ineligible, ModelCard, Pool, Worker};
 
@@ -244,6 +244,33 @@ impl Router {
             &attempt,
             Limits::Ignored,
         )
+    }
+
+    /// Returns the listed workers that have a prefix of the request's prompt cached or pending, longest prefix first.
+    #[must_use]
+    pub fn holders(&self, request: &Request) -> Vec<Holder> {
+        find_holders(&self.scorer, &self.config.load(), request)
+    }
+
+    /// Starts an attempt at a worker that the driver has chosen with its own policy, whatever that worker's state.
+    ///
+    /// # Errors
+    /// [`UnknownWorker`] if this gateway does not list the worker.
+    pub fn record(
+        &self,
+        request: &Arc<Request>,
+        worker: &WorkerId,
+    ) -> Result<Lease, UnknownWorker> {
+        let attempt = Attempt {
+            number: 1,
+            ..Attempt::default()
+        };
+        let model = request.model.as_deref();
+        let mut lease = Lease::imposed(&self.dispatcher, request, model, worker, &attempt)?;
+
+        // Such a driver also drops the lease when it sheds the request, or retries it elsewhere.
+        lease.stays_pending = false;
+        Ok(lease)
     }
 
     /// Applies the workers' new descriptions, wakes waiting requests, ends pending prompts and runs self-checks. Call

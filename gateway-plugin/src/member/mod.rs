@@ -5,7 +5,7 @@
 //! (I11: a mesh fault never fails a request).
 
 mod hosted;
-mod matches;
+mod lookup;
 mod node;
 mod peers;
 mod prompt;
@@ -27,7 +27,7 @@ use covey_prompt::{Api, Request, Tenant, Work};
 use covey_router::workers::Drain;
 use covey_router::{
     Config, Dispatch, EngineMetrics, IDLE_TICK, InvalidConfig, Lease, LimitReached, Permit,
-    RateLimits, Rejection, Router, TICK, WorkerSpec, is_client_retry, session,
+    RateLimits, Rejection, Router, TICK, UnknownWorker, WorkerSpec, is_client_retry, session,
 };
 use http::HeaderMap;
 use parking_lot::Mutex;
@@ -36,7 +36,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 pub(crate) use self::hosted::HostedWorkers;
-pub use self::matches::PrefixMatch;
+pub use self::lookup::{IntoRequest, Lookup};
 pub use self::node::Leaving;
 use self::node::Node;
 pub use self::prompt::Prompt;
@@ -200,20 +200,39 @@ impl Member {
         self.router().link().set_drain(worker, None)
     }
 
+    /// Finds the workers that have a prefix of a prompt cached or in flight, for a host with its own routing policy.
+    /// Choose a worker, and pass it to [`Self::record`].
+    ///
+    /// `prompt` is a [`Prompt`], or a request from [`Self::request`] or [`Self::read`]. There are no holders while the
+    /// member is joining the mesh, or its mesh thread is stalled.
+    #[must_use]
+    pub fn lookup(&self, prompt: impl IntoRequest) -> Lookup {
+        let request = prompt.into_request(self.router());
+        Lookup {
+            holders: self.router().holders(&request),
+            request: Arc::new(request),
+        }
+    }
+
+    /// Records that the host sends a prompt to `worker`, even if that worker is unhealthy, drained or full, or lacks the
+    /// model. For a retry, call this again with the same lookup.
+    ///
+    /// While the lease exists, all gateways see the request's load, and report its prompt as pending. The prompt counts
+    /// as cached from [`Lease::first_token`] or [`End::Completed`](crate::End::Completed) on. If the lease fails or is
+    /// dropped before that, the worker is no longer a holder.
+    ///
+    /// # Errors
+    /// [`UnknownWorker`] if the worker is not among this gateway's [workers](Self::set_workers).
+    pub fn record(&self, lookup: &Lookup, worker: &WorkerId) -> Result<Lease, UnknownWorker> {
+        self.router().record(&lookup.request, worker)
+    }
+
     /// Hashes a prompt of text or token IDs. Set the tenant, the priority and the candidate workers on the result.
     ///
     /// If you will not report the first token when it arrives, also clear [`Request::is_stream`].
     #[must_use]
     pub fn request(&self, prompt: Prompt<'_>) -> Request {
-        prompt.into_request(self.router())
-    }
-
-    /// Returns this gateway's workers that have a prefix of the request's prompt cached, longest prefix first.
-    ///
-    /// To apply your own policy, pick a worker and pass the request to [`Self::route`] with that worker as its subset.
-    #[must_use]
-    pub fn prefix_matches(&self, request: &Request) -> Vec<PrefixMatch> {
-        matches::find(self.router(), request)
+        prompt.hash(self.router())
     }
 
     /// Extracts the model, prompt and session ID from a request. Pass `None` as `api` for endpoints that do not

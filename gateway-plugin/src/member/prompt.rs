@@ -61,7 +61,7 @@ impl<'a> Prompt<'a> {
         self
     }
 
-    pub(super) fn into_request(self, router: &Router) -> Request {
+    pub(super) fn hash(self, router: &Router) -> Request {
         let mut body = self.0;
         if let Some(adapter) = body
             .lora_path
@@ -173,7 +173,7 @@ mod tests {
             block_tokens in option::of(prop_oneof![Just(1_u32), Just(16), 2..70_u32]),
         ) {
             let mut prompt = Prompt::tokens(model, &tokens);
-            let mut body = json!({"model": model, "prompt": tokens, "stream": true});
+            let mut body = json!({"model": model, "prompt": tokens});
 
             if let Some(adapter) = &adapter {
                 prompt = prompt.with_adapter(adapter);
@@ -192,16 +192,12 @@ mod tests {
             }
 
             let router = router(block_tokens);
-            let direct = prompt.into_request(&router);
-            let parsed = read_json(&router, &body);
+            let direct = prompt.hash(&router);
+            let mut parsed = read_json(&router, &body);
+            parsed.is_stream = true;
 
             // The debug format has every field: the hashes, the token counts, and the hasher that the output continues.
-            if tokens.is_empty() {
-                // The length of a prompt without hashes is estimated from the size of its body, which differs here.
-                prop_assert_eq!(format!("{:?}", direct.prompt), format!("{:?}", parsed.prompt));
-            } else {
-                prop_assert_eq!(format!("{direct:?}"), format!("{parsed:?}"));
-            }
+            prop_assert_eq!(format!("{direct:?}"), format!("{parsed:?}"));
         }
     }
 
@@ -212,7 +208,7 @@ mod tests {
         let body = json!({"model": "m", "prompt": tokens});
 
         for router in [router(Some(block_tokens)), router(None)] {
-            let direct = Prompt::tokens("m", &tokens).into_request(&router);
+            let direct = Prompt::tokens("m", &tokens).hash(&router);
             let parsed = read_json(&router, &body);
             assert_eq!(direct.exact_tokens(), Some(tokens.len() as u64));
 

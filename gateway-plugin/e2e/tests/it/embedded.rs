@@ -200,10 +200,11 @@ async fn an_embedded_member_counts_a_request_at_the_worker_that_its_host_used() 
 
     until("only that worker has the prompt", || {
         member
-            .prefix_matches(&request())
+            .lookup(request())
+            .holders
             .iter()
-            .map(|found| &found.worker)
-            .eq([used])
+            .map(|holder| (&holder.worker, holder.pending_tokens))
+            .eq([(used, 0)])
     })
     .await;
     let admin = Api::new(embedded.admin_address(), embedded.admin_address());

@@ -585,7 +585,7 @@ impl Dispatch {
             tried: excluded,
             ..self.prefill_attempt()
         };
-        let Ok(mut lease) = self.start_now(&attempt, Limits::Enforced) else {
+        let Ok(mut lease) = self.start_now(&attempt) else {
             return Stall::Wait;
         };
 
@@ -653,7 +653,7 @@ impl Dispatch {
                     zone: decode.worker().zone_id(),
                     ..self.prefill_attempt()
                 };
-                self.start_now(&attempt, Limits::Enforced)
+                self.start_now(&attempt)
             }
         };
         let lease = match started {
@@ -716,25 +716,31 @@ impl Dispatch {
             tried: &[],
             ..self.current_attempt()
         };
-        self.start_now(&attempt, Limits::Enforced).ok()
+        self.start_now(&attempt).ok()
     }
 
     /// Returns a lease for the worker to which the driver has sent the request instead of the selected one, as Envoy
-    /// does when it retries. `None` if that worker is not eligible.
+    /// does when it retries. `None` if this gateway does not list that worker.
     pub fn redirected(&mut self, worker: &WorkerId) -> Option<Lease> {
-        let worker = self.dispatcher.fleet.find(worker)?;
         let attempt = Attempt {
-            only: Some(worker.no()),
             tried: &[],
             waited: self.waited,
             waited_for: self.waited_for,
             ..self.retries.next()
         };
-        let mut lease = self.start_now(&attempt, Limits::Ignored).ok()?;
+        let model = self.model_name();
+        let mut lease = Lease::imposed(
+            &self.dispatcher,
+            &self.request,
+            model.as_deref(),
+            worker,
+            &attempt,
+        )
+        .ok()?;
         lease.permit.clone_from(&self.permit);
 
         self.retries.count_attempt();
-        self.current = Some(worker);
+        self.current = Some(Arc::clone(lease.worker()));
         Some(lease)
     }
 
@@ -783,13 +789,13 @@ impl Dispatch {
         }
     }
 
-    fn start_now(&self, attempt: &Attempt<'_>, limits: Limits) -> Result<Lease, Rejection> {
+    fn start_now(&self, attempt: &Attempt<'_>) -> Result<Lease, Rejection> {
         Lease::immediate(
             &self.dispatcher,
             &self.request,
             self.model_name().as_deref(),
             attempt,
-            limits,
+            Limits::Enforced,
         )
     }
 

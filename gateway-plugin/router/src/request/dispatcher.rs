@@ -1,7 +1,7 @@
 //! [`Dispatcher`] holds the state that all requests of a gateway share.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use covey_crdt::id::ModelName;
@@ -20,7 +20,7 @@ use crate::rejection::Rejection;
 use crate::scheduler::Schedulers;
 use crate::scoring::Scorer;
 use crate::tenants::Accounts;
-use crate::workers::{Fleet, FleetSnapshot, Ineligible, Needs, Worker, eligibility};
+use crate::workers::{Fleet, FleetSnapshot, Ineligible, Model, Needs, Worker, eligibility};
 
 /// Time after which a worker that has never answered counts as dead, and no longer as starting.
 pub const ENGINE_START_MAX: Duration = Duration::from_secs(15 * 60);
@@ -45,6 +45,8 @@ pub(crate) struct Dispatcher {
     responses: Arc<Keyspace>,
     /// Time of the last configuration with workers that had not described themselves.
     listed_at: AtomicInstant,
+    /// See [`Self::model_at`].
+    detached_model: OnceLock<Model>,
 }
 
 impl Dispatcher {
@@ -70,6 +72,7 @@ impl Dispatcher {
             self_checks: SelfChecks::default(),
             responses: Arc::new(responses.expect("a valid size")),
             listed_at: AtomicInstant::new(environment.clock.now()),
+            detached_model: OnceLock::new(),
             schedulers,
             probes,
         }
@@ -87,6 +90,24 @@ impl Dispatcher {
             ..Needs::default()
         };
         eligibility(worker, self.link.index_snapshot().record(worker), &needs)
+    }
+
+    /// Returns the model under which a request runs at a worker that the driver has chosen.
+    ///
+    /// If the worker is not in the pool of the model `name`, the result is a model without workers. The request still
+    /// counts as the worker's load, but cannot distort the statistics of a real pool.
+    pub(super) fn model_at<'a>(
+        &'a self,
+        fleet: &'a FleetSnapshot,
+        name: Option<&str>,
+        worker: &Worker,
+    ) -> &'a Model {
+        match fleet.models().find(name) {
+            Some(model) if model.pool().workers().contains(&worker.no()) => model,
+            Some(_) | None => self
+                .detached_model
+                .get_or_init(|| Model::detached(&self.config.load())),
+        }
     }
 
     /// Returns the rejection of a request whose model has no pool.

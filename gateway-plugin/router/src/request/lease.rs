@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_crdt::id::Incarnation;
+use covey_crdt::id::{Incarnation, WorkerId};
 use covey_prompt::{Completion, Content, Output, Request, TokenCounts, Usage, Work};
 
 use super::computed_prompt::ComputedPrompt;
@@ -18,7 +18,7 @@ use crate::accuracy::SelfCheck;
 use crate::clock::{Instant, Now, seconds};
 use crate::config::{Role, WorkerSpec};
 use crate::end::{End, Failure};
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, UnknownWorker};
 use crate::scheduler::{
     Grant, Limits, Reservation, Reserve, ReuseSample, SharedScheduler, Verdict,
 };
@@ -61,6 +61,8 @@ pub struct Lease {
     response: Response,
     /// The pending prompt, until its removal has been scheduled.
     pending: Option<PendingId>,
+    /// Whether the prompt stays pending for [`AFTER_ABORT`] if the lease is dropped before the worker has computed it.
+    pub(crate) stays_pending: bool,
     is_placed: bool,
     /// When the driver passed the first part of the response body.
     first_read_at: Option<Instant>,
@@ -111,6 +113,7 @@ impl Lease {
             decision: grant.decision,
             reservation: grant.reservation,
             pending: grant.pending,
+            stays_pending: true,
             had_exact_events: grant.had_exact_events,
             reuse: grant.reuse,
             prefill: Unsent::new(prefill),
@@ -161,6 +164,27 @@ impl Lease {
                 Verdict::Returned => {}
             }
         }
+    }
+
+    /// Starts an attempt at a listed worker that the driver has chosen, whatever that worker's state.
+    pub(crate) fn imposed(
+        dispatcher: &Arc<Dispatcher>,
+        request: &Arc<Request>,
+        model: Option<&str>,
+        worker: &WorkerId,
+        attempt: &Attempt<'_>,
+    ) -> Result<Self, UnknownWorker> {
+        let known = dispatcher.fleet.find(worker);
+        let fleet = dispatcher.fleet.peek();
+        let Some(worker) = known.filter(|known| fleet.is_listed(known.no())) else {
+            return Err(UnknownWorker(worker.clone()));
+        };
+
+        let model = dispatcher.model_at(&fleet, model, &worker);
+        let scheduler = dispatcher.schedulers.get(model.pool());
+        let grant = scheduler
+            .handle(|_, context| Grant::imposed(context, model, request, &worker, attempt));
+        Ok(Self::new(dispatcher, request, scheduler, grant))
     }
 
     /// Estimates the output for the tenant's fair share. An overestimate would be refunded, but a tenant that joins the
@@ -798,8 +822,8 @@ impl Lease {
         }
     }
 
-    /// Records that the worker never gets the request. Call this before you drop an unused lease, or similar prompts
-    /// are drawn to its worker for another 30 s.
+    /// Records that the worker never gets the request, so that its tenant pays nothing. If Covey has selected the worker,
+    /// call this before you drop an unused lease, or similar prompts are drawn to that worker for another 30 s.
     pub fn withdraw(&mut self) {
         self.end_pending(Duration::ZERO);
         self.response = Response::Withdrawn;
@@ -843,7 +867,7 @@ impl Lease {
             self.start_check(usage, self.dispatcher.clock.now());
         }
 
-        let may_return = end == End::Aborted;
+        let may_return = end == End::Aborted && self.stays_pending;
         self.end_pending(if may_return {
             AFTER_ABORT
         } else {

@@ -28,7 +28,7 @@ use crate::rejection::Rejection;
 use crate::scoring::{
     Attempt, Comparison, Moment, Ranking, Reason, Scored, Selection, Wait, Workers as _, rotated,
 };
-use crate::workers::{Ineligible, Model, Scope, Tolerance, WorkerNo, ZoneId};
+use crate::workers::{Ineligible, Model, Tolerance, WorkerNo, ZoneId};
 
 /// The longest wait for a preferred worker while another one is free.
 const AFFINITY_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -299,12 +299,9 @@ impl Admission<'_> {
     }
 
     fn reserve(&self, choice: &mut Choice) -> Result<(), NotStarted> {
-        let card = self.model.card();
-        let adapter = card.is_adapter.then_some(&card.name);
-
         if choice
             .grant
-            .reserve(self.context, self.request, adapter, choice.class)
+            .reserve(self.context, self.model, self.request, choice.class)
         {
             Ok(())
         } else {
@@ -324,8 +321,6 @@ impl Admission<'_> {
 
         let mut grant = choice.grant;
         grant.reuse = choice.reuse;
-        let scope = Scope::of(self.request.tenant);
-        grant.worker.breaker.on_start(scope, self.context.now);
         grant.announce(self.context, self.request);
         grant
     }

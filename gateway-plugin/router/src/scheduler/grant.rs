@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use covey_crdt::id::{Incarnation, ModelName};
+use covey_crdt::id::Incarnation;
 use covey_mesh::input::Load;
 use covey_prompt::{Request, Work};
 
@@ -11,8 +11,8 @@ use super::horizon::ReuseSample;
 use crate::clock::Instant;
 use crate::config::Role;
 use crate::load::{ReservationId, SlotClass};
-use crate::scoring::{Decision, PendingId, has_exact_feed};
-use crate::workers::{Pool, Worker};
+use crate::scoring::{Attempt, Comparison, Decision, Moment, PendingId, has_exact_feed};
+use crate::workers::{Model, Pool, Scope, Worker};
 
 /// Capacity at a worker. Dropping the reservation returns the capacity, so it cannot leak.
 #[derive(Debug)]
@@ -99,14 +99,49 @@ impl Grant {
         }
     }
 
+    /// Starts an attempt at a worker that the driver has chosen. The driver sends the request there in any case, so
+    /// neither the worker's eligibility nor its limits are checked.
+    pub(crate) fn imposed(
+        context: &Context<'_>,
+        model: &Model,
+        request: &Request,
+        worker: &Arc<Worker>,
+        attempt: &Attempt<'_>,
+    ) -> Self {
+        let comparison = Comparison {
+            scorer: &context.environment.scorer,
+            fleet: context.fleet,
+            index: context.index,
+            is_stale: context.is_stale,
+            model,
+            request,
+            attempt: &Attempt {
+                only: Some(worker.no()),
+                ..*attempt
+            },
+            offered: None,
+            moment: Moment {
+                now: context.now,
+                random: context.now.as_micros(),
+            },
+            turn: 0,
+        };
+        let mut grant = Self::new(context, worker, comparison.assess(worker.no()));
+
+        let is_reserved = grant.reserve(context, model, request, None);
+        assert!(is_reserved, "a reservation without limits should succeed");
+        grant.announce(context, request);
+        grant
+    }
+
     /// Reserves capacity within the limits of `class`, or regardless of any limit for `None`. Returns `false` if the
     /// worker is full, which happens if another pool has just taken its last slot.
     #[must_use]
     pub(super) fn reserve(
         &mut self,
         context: &Context<'_>,
+        model: &Model,
         request: &Request,
-        adapter: Option<&ModelName>,
         class: Option<SlotClass>,
     ) -> bool {
         // Such a request takes no slot, and must not make an idle engine look stalled.
@@ -115,6 +150,8 @@ impl Grant {
         }
 
         let worker = &self.worker;
+        let card = model.card();
+        let adapter = card.is_adapter.then_some(&card.name);
         let estimate = self.estimate_load(request);
         let query = class.map(|class| context.slot_query(worker, class));
         let peers = context.index.peer_load(worker.no());
@@ -186,9 +223,12 @@ impl Grant {
         }
     }
 
-    /// Tells all gateways about the attempt: its load, and the part of its prompt that the worker does not have yet.
+    /// Tells the worker's circuit breaker that the attempt starts. Tells all gateways about its load, and about the part
+    /// of its prompt that the worker does not have yet.
     pub(super) fn announce(&mut self, context: &Context<'_>, request: &Request) {
         let environment = context.environment;
+        let scope = Scope::of(request.tenant);
+        self.worker.breaker.on_start(scope, context.now);
 
         if self.decision.role != Role::Decode && environment.scorer.policy.uses_coverage() {
             let key = &request.prompt.key;

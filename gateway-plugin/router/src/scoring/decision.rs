@@ -180,6 +180,8 @@ pub enum Reason {
     Reserve,
     /// The gateway's zone was saturated or had no eligible worker, so the request went to another zone.
     Spillover,
+    /// An embedding gateway chose the worker itself, or Envoy failed over to it.
+    Imposed,
 }
 
 impl Reason {

@@ -9,10 +9,13 @@
 //! 4. `score` ranks a few workers according to the [`Policy`](crate::Policy). `eviction` prices the cached tokens that they would
 //!    lose.
 //! 5. A [`Decision`] records the winner and the reasons.
+//!
+//! An embedding gateway with its own policy skips these steps, and gets only the list from `holders`.
 
 mod candidates;
 mod decision;
 mod eviction;
+mod holders;
 mod pending;
 mod prefixes;
 mod score;
@@ -25,6 +28,8 @@ pub use self::decision::{
     Candidate, Decision, Outcome, Prediction, Reason, ScoreTerms, Shadow, Wait,
 };
 pub use self::eviction::eviction_cost;
+pub use self::holders::Holder;
+pub(crate) use self::holders::find_holders;
 pub use self::pending::PendingCounts;
 pub(crate) use self::pending::{AFTER_ABORT, AFTER_PLACEMENT, PendingId, PendingPrompts};
 pub(crate) use self::prefixes::{History, Prefixes};

@@ -157,7 +157,7 @@ pub(crate) struct Ranking {
 }
 
 impl Ranking {
-    const fn uncontested(chosen: Scored, reason: Reason) -> Self {
+    pub(super) const fn uncontested(chosen: Scored, reason: Reason) -> Self {
         Self {
             chosen,
             reason,

@@ -8,7 +8,7 @@ use crate::accuracy::Predictions;
 use crate::clock::Clock;
 use crate::config::Policy;
 use crate::mesh::MeshLink;
-use crate::workers::Fleet;
+use crate::workers::{Fleet, WorkerNo};
 
 /// What a [`Comparison`](super::Comparison) reads and updates, apart from its snapshots.
 pub(crate) struct Scorer {
@@ -38,6 +38,15 @@ impl Scorer {
             prefixes: Arc::new(Prefixes::new()),
             predictions: Predictions::default(),
         }
+    }
+
+    /// Returns whether a worker has just restarted or cleared its cache, so that the peers' pending prompts are void.
+    pub(super) fn has_lost_cache(&self, no: WorkerNo) -> bool {
+        let fleet = self.fleet.peek();
+        let now = self.clock.now();
+        fleet
+            .worker(no)
+            .is_some_and(|worker| worker.has_just_lost_cache(now))
     }
 }
 

@@ -97,6 +97,27 @@ impl Comparison<'_> {
         let ranking = selection.rank().ok_or_else(|| workers.rejection())?;
         Ok(decide(&selection, ranking))
     }
+
+    /// Predicts the request's cache hit and cost at a worker that the driver has chosen, eligible or not.
+    pub(crate) fn assess(&self, worker: WorkerNo) -> Decision {
+        let mut workers = Candidates::new(
+            self.fleet,
+            self.index,
+            self.model,
+            self.request,
+            self.attempt,
+            self.moment,
+        );
+        let mut looked_up = look_up(self, &workers);
+        if let Ok(lookups) = &mut looked_up {
+            lookups.find_holders(|holder| holder == worker, self.moment.random);
+            workers.keyspace = Some(self.request.prompt.key.keyspace());
+        }
+
+        let selection = Selection::new(self, &looked_up, &workers);
+        let ranking = Ranking::uncontested(selection.score(worker), Reason::Imposed);
+        selection.decision(&ranking)
+    }
 }
 
 /// A request with the results of its lookups.
@@ -442,20 +463,13 @@ fn look_up<'a>(
     }
 
     let _span = debug_span!(target: "covey::decision", "lookup").entered();
-    let has_lost_cache = |no| {
-        let fleet = scorer.fleet.peek();
-        let now = scorer.clock.now();
-        fleet
-            .worker(no)
-            .is_some_and(|worker| worker.has_just_lost_cache(now))
-    };
     let settings = workers.model.pool().reuse_settings();
     Ok(Lookups::new(
         prompt,
         workers.index,
         settings,
         &scorer.pending,
-        has_lost_cache,
+        |no| scorer.has_lost_cache(no),
     ))
 }
 

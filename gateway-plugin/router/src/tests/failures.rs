@@ -242,9 +242,8 @@ fn bad_requests_that_all_start_at_one_worker_do_not_eject_it() {
         let mut dispatch = fleet.router.dispatch(request);
         now(&mut dispatch).expect("a worker").withdraw();
 
-        let first = dispatch
-            .redirected(&id("a"))
-            .expect("`a` should not be ejected");
+        let first = dispatch.redirected(&id("a")).expect("`a` should be listed");
+        assert_eq!(fleet.router.eligibility(first.worker()), Ok(()));
         assert_eq!(
             dispatch.retry(first, Failure::Status(500)),
             !is_client_retry

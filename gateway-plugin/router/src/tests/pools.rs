@@ -56,7 +56,7 @@ pub(super) fn lease_at(router: &Arc<Router>, model: &str, name: &str) -> Lease {
     let mut dispatch = router.dispatch(request(router, model, 10));
     dispatch
         .redirected(worker(router, name).id())
-        .expect("the worker is eligible")
+        .expect("the worker is listed")
 }
 
 pub(super) fn report(router: &Router, name: &str, report: &Report) {

@@ -39,7 +39,7 @@ fn fill(router: &Arc<Router>, worker: &Worker) -> [Lease; LIMIT] {
     [(); LIMIT].map(|()| {
         submit(router, b"x")
             .redirected(worker.id())
-            .expect("the worker should be eligible")
+            .expect("the worker should be listed")
     })
 }
 

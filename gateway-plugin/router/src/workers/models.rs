@@ -125,6 +125,13 @@ impl Model {
         }
     }
 
+    /// Creates a model with a pool of its own, but without workers.
+    pub(crate) fn detached(config: &Config) -> Self {
+        let name = any_model();
+        let pool = Arc::new(Pool::new(&name, &[], Arc::default(), config));
+        Self::new(ModelCard::base(&name), &[], &pool, config)
+    }
+
     /// Returns the model's name and base model.
     #[must_use]
     pub const fn card(&self) -> &ModelCard {

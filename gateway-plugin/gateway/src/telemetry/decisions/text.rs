@@ -281,6 +281,7 @@ fn reason_text(decision: &DecisionView) -> &'static str {
         "spillover" => {
             "the request left the gateway's zone, because the workers there were saturated or unavailable"
         }
+        "imposed" => "the embedding gateway chose the worker itself, or Envoy failed over to it",
         "fallback" => {
             "the mesh is partitioned or not used, and without coverage all gateways send this prompt to the same worker"
         }

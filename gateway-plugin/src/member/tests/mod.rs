@@ -1,5 +1,7 @@
 //! Members whose workers do not exist. They are driven through the public API, without an async runtime.
 
+mod own_policy;
+
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -72,38 +74,52 @@ fn request_for(member: &Member, worker: &str, prompt: Prompt<'_>) -> Request {
     request
 }
 
-fn route(member: &Member, worker: &str, prompt: Prompt<'_>) -> Lease {
-    member
-        .route(request_for(member, worker, prompt))
-        .expect("a lease")
+fn record(member: &Member, worker: &str, prompt: impl IntoRequest) -> Lease {
+    let lookup = member.lookup(prompt);
+    member.record(&lookup, &id(worker)).expect("a known worker")
 }
 
+/// Waits until exactly these workers have the prompt, each with its cached and its pending tokens.
 #[track_caller]
-fn expect_matches(member: &Member, prompt: Prompt<'_>, expected: &[(&str, u64)]) {
+fn expect_holders(member: &Member, prompt: Prompt<'_>, expected: &[(&str, u64, u64)]) {
     let what = format!("{expected:?} at {}", std::panic::Location::caller());
     until(&what, || {
-        let matches = member.prefix_matches(&member.request(prompt));
-        let found = matches
-            .iter()
-            .map(|found| (found.worker.name(), found.cached_tokens));
+        let holders = member.lookup(prompt).holders;
+        let found = holders.iter().map(|holder| {
+            (
+                holder.worker.name(),
+                holder.cached_tokens,
+                holder.pending_tokens,
+            )
+        });
         found.eq(expected.iter().copied())
     });
+}
+
+/// Waits until exactly these workers have the prompt cached, and none has it pending.
+#[track_caller]
+fn expect_cached(member: &Member, prompt: Prompt<'_>, expected: &[(&str, u64)]) {
+    let expected: Vec<_> = expected
+        .iter()
+        .map(|&(worker, tokens)| (worker, tokens, 0))
+        .collect();
+    expect_holders(member, prompt, &expected);
 }
 
 #[test]
 fn members_share_placements_and_see_only_their_own_workers() {
     let one = start("one", None);
     one.report_metrics(&id("a"), metrics().with_cache_tokens(32));
-    route(&one, "a", PROMPT).finish(End::Completed);
-    route(&one, "b", PROMPT).finish(End::Completed);
+    record(&one, "a", PROMPT).finish(End::Completed);
+    record(&one, "b", PROMPT).finish(End::Completed);
 
     let two = start("two", Some(&one));
-    expect_matches(&two, PROMPT, &[("b", 96), ("a", 32)]);
+    expect_cached(&two, PROMPT, &[("b", 96), ("a", 32)]);
 
     two.set_workers(vec![spec("a")]).expect("unique IDs");
-    expect_matches(&two, PROMPT, &[("a", 32)]);
+    expect_cached(&two, PROMPT, &[("a", 32)]);
     assert!(two.forget_worker(&id("a")));
-    expect_matches(&one, PROMPT, &[("b", 96)]);
+    expect_cached(&one, PROMPT, &[("b", 96)]);
 }
 
 /// A gateway that has met no peer assumes a partition. Its first requests must not be routed on that assumption.
@@ -126,11 +142,11 @@ fn a_follow_up_at_another_member_matches_the_prompt_and_the_output() {
     let worker = two.router().worker(&id("b")).expect("a worker");
     let in_flight = || two.router().link().in_flight(&worker);
 
-    let mut first = route(&one, "b", Prompt::text("m", &text[..4_096]));
+    let mut first = record(&one, "b", Prompt::text("m", &text[..4_096]));
     until("the peer sees the request", || in_flight() == 1);
     first.generated(Content::Text(&text[..2_048]));
     first.finish(End::Completed);
-    expect_matches(&two, Prompt::text("m", &text), &[("b", 1_536)]);
+    expect_cached(&two, Prompt::text("m", &text), &[("b", 1_536)]);
 
     // Load travels separately from placements, so the first request may still seem to occupy the worker's only slot.
     until("the peer sees its end", || in_flight() == 0);
@@ -141,14 +157,14 @@ fn a_follow_up_at_another_member_matches_the_prompt_and_the_output() {
 #[test]
 fn the_output_of_a_decode_worker_is_not_placed_at_the_prefill_worker() {
     let member = start("one", None);
-    let mut prefill = route(&member, "a", PROMPT);
+    let mut prefill = record(&member, "a", PROMPT);
     prefill.set_prefill_only();
 
-    for mut lease in [prefill, route(&member, "b", PROMPT)] {
+    for mut lease in [prefill, record(&member, "b", PROMPT)] {
         lease.generated(Content::Tokens(&[5; 70]));
         lease.finish(End::Completed);
     }
-    expect_matches(
+    expect_cached(
         &member,
         Prompt::tokens("m", &[5; 200]),
         &[("b", 160), ("a", 96)],
@@ -160,8 +176,8 @@ fn a_drain_applies_at_every_member_until_it_is_lifted() {
     let one = start("one", None);
     let two = start("two", Some(&one));
     let can_use_a = || two.route(request_for(&two, "a", PROMPT)).is_ok();
-    route(&one, "a", PROMPT).finish(End::Completed);
-    expect_matches(&two, PROMPT, &[("a", 96)]);
+    record(&one, "a", PROMPT).finish(End::Completed);
+    expect_cached(&two, PROMPT, &[("a", 96)]);
 
     assert!(one.drain_worker(&id("a"), Duration::ZERO));
     until("the worker is drained", || !can_use_a());
@@ -186,9 +202,9 @@ fn salts_and_adapters_partition_the_cache() {
         PROMPT.with_adapter("other"),
         listed,
     ] {
-        expect_matches(&member, prompt, &[]);
-        route(&member, "b", prompt).finish(End::Completed);
-        expect_matches(&member, prompt, &[("b", 96)]);
+        expect_cached(&member, prompt, &[]);
+        record(&member, "b", prompt).finish(End::Completed);
+        expect_cached(&member, prompt, &[("b", 96)]);
     }
     assert!(member.route(request_for(&member, "a", listed)).is_err());
 }
@@ -204,15 +220,15 @@ fn a_retried_request_is_placed_only_at_the_worker_that_served_it() {
     member.report_health(&id("b"), true);
     assert!(dispatch.retry(first, Failure::Status(503)));
     lease(&mut dispatch).first_token();
-    expect_matches(&member, PROMPT, &[("b", 96)]);
+    expect_cached(&member, PROMPT, &[("b", 96)]);
 }
 
 #[test]
 fn a_host_that_retries_against_the_advice_gets_another_worker() {
     let member = start("one", None);
     let prompt = Prompt::tokens("m", &[5; 4_001]);
-    route(&member, "a", prompt).finish(End::Completed);
-    expect_matches(&member, prompt, &[("a", 4_000)]);
+    record(&member, "a", prompt).finish(End::Completed);
+    expect_cached(&member, prompt, &[("a", 4_000)]);
 
     let mut dispatch = member.dispatch(member.request(prompt));
     let first = lease(&mut dispatch);
@@ -243,23 +259,23 @@ fn a_new_boot_id_discards_the_coverage_and_a_late_report_does_not() {
     let one = start("one", None);
     let two = start("two", Some(&one));
     let boot = |boot_id| {
-        route(&one, "a", PROMPT).finish(End::Completed);
-        expect_matches(&one, PROMPT, &[("a", 96)]);
-        expect_matches(&two, PROMPT, &[("a", 96)]);
+        record(&one, "a", PROMPT).finish(End::Completed);
+        expect_cached(&one, PROMPT, &[("a", 96)]);
+        expect_cached(&two, PROMPT, &[("a", 96)]);
 
         one.report_metrics(&id("a"), metrics().with_boot_id(boot_id));
-        expect_matches(&one, PROMPT, &[]);
-        expect_matches(&two, PROMPT, &[]);
+        expect_cached(&one, PROMPT, &[]);
+        expect_cached(&two, PROMPT, &[]);
     };
 
     boot("first");
     two.report_metrics(&id("a"), metrics().with_boot_id("first"));
     boot("second");
-    route(&two, "a", PROMPT).finish(End::Completed);
+    record(&two, "a", PROMPT).finish(End::Completed);
     two.report_metrics(&id("a"), metrics().with_boot_id("first"));
 
-    route(&two, "b", Prompt::tokens("m", &[5; 20])).finish(End::Completed);
-    expect_matches(&two, PROMPT, &[("a", 96), ("b", 16)]);
+    record(&two, "b", Prompt::tokens("m", &[5; 20])).finish(End::Completed);
+    expect_cached(&two, PROMPT, &[("a", 96), ("b", 16)]);
 }
 
 #[test]
@@ -273,8 +289,8 @@ fn a_worker_works_without_any_report_and_its_metrics_are_requested() {
     });
     until("the mesh has the worker", || member.is_ready());
 
-    route(&member, "grpc://c:1", PROMPT).finish(End::Completed);
-    expect_matches(&member, PROMPT, &[("grpc://c:1", 96)]);
+    record(&member, "grpc://c:1", PROMPT).finish(End::Completed);
+    expect_cached(&member, PROMPT, &[("grpc://c:1", 96)]);
     assert!(member.set_workers(vec![spec("a"), spec("a")]).is_err());
 }
 
@@ -309,14 +325,14 @@ fn events_that_one_host_feeds_reach_the_others() {
         ..Stored::default()
     };
     feed.send(0, vec![Event::Stored(Box::new(stored))]);
-    expect_matches(&two, PROMPT, &[("a", 48)]);
+    expect_cached(&two, PROMPT, &[("a", 48)]);
 
     let removed = Removed {
         hashes: vec![3],
         ..Removed::default()
     };
     feed.send(1, vec![Event::Removed(removed)]);
-    expect_matches(&two, PROMPT, &[("a", 32)]);
+    expect_cached(&two, PROMPT, &[("a", 32)]);
 }
 
 #[test]
