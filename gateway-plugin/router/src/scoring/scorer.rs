@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::config::Policy;
 use crate::index::UnknownRule;
 use crate::mesh::MeshLink;
-use crate::workers::Fleet;
+use crate::workers::{Fleet, WorkerNo};
 
 /// What a [`Comparison`](super::Comparison) reads and updates, apart from its snapshots.
 pub(crate) struct Scorer {
@@ -52,6 +52,15 @@ impl Scorer {
     /// Returns how many decisions [`Self::count_unknown_rule`] has recorded for `rule`.
     pub(crate) fn unknown_rule_requests(&self, rule: UnknownRule) -> u64 {
         self.unknown_rules[rule as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a worker has just restarted or cleared its cache, so that the peers' pending prompts are void.
+    pub(super) fn has_lost_cache(&self, no: WorkerNo) -> bool {
+        let fleet = self.fleet.peek();
+        let now = self.clock.now();
+        fleet
+            .worker(no)
+            .is_some_and(|worker| worker.has_just_lost_cache(now))
     }
 }
 
