@@ -21,13 +21,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
-use covey_gateway::command_line::{self, COULD_NOT_RUN};
+use covey_command_line::COULD_NOT_RUN;
 use tokio::runtime::Builder;
 
-/// Runs `covey-live` with the process's arguments, and returns an exit code as defined in [`command_line`].
+/// Runs `covey-live` with the process's arguments, and returns an exit code as defined in [`covey_command_line`].
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli: Cli = command_line::parse();
+    let cli: Cli = covey_command_line::parse();
     cli.command.run().unwrap_or_else(|error| {
         eprintln!("covey-live: {error:#}");
         ExitCode::from(COULD_NOT_RUN)
@@ -103,7 +103,7 @@ impl Command {
 
 #[cfg(test)]
 mod tests {
-    use covey_gateway::command_line::{command, violations};
+    use covey_command_line::{command, violations};
 
     use super::*;
 

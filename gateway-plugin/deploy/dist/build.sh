@@ -3,14 +3,14 @@
 # shellcheck source-path=SCRIPTDIR
 source "$(dirname "$0")/common.sh"
 
-FEATURES=covey-gateway/default,covey-gateway/kubernetes,covey-gateway/otel
+FEATURES=covey-gateway/kubernetes,covey-gateway/otel
 target=$(rustc --print host-tuple)
 
 [[ $target = *-linux-gnu ]] ||
   fail "packages are built on Linux with glibc, not on $target; see \"From source\" in gateway-plugin/docs/install.md"
 
 # An explicit target keeps the flags away from build scripts and procedural macros, which cannot be linked statically.
-options=(--locked --profile dist --target "$target" --target-dir "$root/target/dist-build" --features "$FEATURES")
+options=(--locked --profile dist --target "$target" --target-dir "$root/target/dist-build")
 flags=(-Ctarget-feature=+crt-static "-Clink-arg=$here/nss.c" "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo")
 CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}")
 export CARGO_ENCODED_RUSTFLAGS
@@ -48,7 +48,9 @@ write_wheel() (
 )
 
 .ci/install maturin
-cargo build "${options[@]}" -p covey-gateway -p covey-sim --bins
+cargo build "${options[@]}" -p covey-gateway --features "$FEATURES" --bins
+# Build the simulator alone, as Maturin does, so that Cargo selects the same features for both.
+cargo build "${options[@]}" -p covey-sim --bins
 
 rm -rf "$out"
 mkdir -p "$out/bin"

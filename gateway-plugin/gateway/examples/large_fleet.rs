@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::WallMs;
-use covey_gateway::dashboard::History;
+use covey_dashboard::History;
 use covey_mesh::feed::Role;
 use covey_mesh::input::{Input, Local, MonoTime, RoutingStats};
 use covey_mesh::limits::SUMMARY_WORKERS;

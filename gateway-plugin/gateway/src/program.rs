@@ -1,7 +1,7 @@
 //! The `main` function of the `covey` binary. It runs either a server (`gateway`, `picker`) or a one-shot operator
 //! command such as `status` or `doctor`.
 //!
-//! Exit codes follow [`command_line`]. A server that is stopped by a signal exits with 0.
+//! Exit codes follow [`covey_command_line`]. A server that is stopped by a signal exits with 0.
 
 use std::fmt::Display;
 use std::io::Write;
@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use crate::cli::args::{Cli, Command, WorkersCommand};
-use crate::command_line::{self, COULD_NOT_RUN, exit_code};
 use crate::config::{Config, ConfigSource, LogFormat};
 use crate::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
 use crate::telemetry::otel;
 use crate::{app, cli};
+use covey_command_line::{COULD_NOT_RUN, exit_code};
 use covey_mesh_net::{hash_key_text, load_secret};
 use serde_json::json;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
@@ -47,7 +47,7 @@ pub fn main() -> ExitCode {
     // The Kubernetes client takes its crypto provider from here.
     let _ = rustls::crypto::ring::default_provider().install_default();
 
-    match command_line::parse::<Cli>().command {
+    match covey_command_line::parse::<Cli>().command {
         Command::Init(args) => {
             let init = async { cli::init::init(&args).map(|text| (true, text)) };
             run_command("init", init, |error| json_error(args.json, error))

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use covey_gateway::command_line::exit_code;
+use covey_command_line::exit_code;
 use covey_testbed::report::{print, print_json};
 use covey_testbed::{interruptible, up_to};
 use futures_util::TryStreamExt as _;

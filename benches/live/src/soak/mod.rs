@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use covey_gateway::command_line::exit_code;
+use covey_command_line::exit_code;
 use covey_simulator::workload::{Distribution, Kind, Shape, Workload};
 use covey_testbed::client::{Client, RequestFormat};
 use covey_testbed::load::{BalancingPolicy, Load, LoadGenerator, Pacing, Targets};

@@ -1,7 +1,6 @@
 //! The routes of the dashboard on two real gateways: snapshots, the stream, the plain page, and the content security
 //! policy.
 
-use covey_gateway::dashboard;
 use covey_status::{EventView, MeshSnapshot, Verdict};
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
@@ -198,14 +197,17 @@ async fn a_page_can_only_load_files_from_this_port() {
     let html = alone.page("/").await;
     assert_eq!(
         html.to_lowercase().contains("<!doctype html>"),
-        dashboard::is_built(),
+        covey_dashboard::is_built(),
         "{html}"
     );
     // The SVG namespace is never fetched, and URLs in plain text load nothing.
     let html = html.replace("http://www.w3.org/2000/svg", "");
     let has_url = html.contains("http://") || html.contains("https://");
-    assert!(!(dashboard::is_built() && has_url), "{html}");
-    assert_eq!(html.contains("make dashboard"), !dashboard::is_built());
+    assert!(!(covey_dashboard::is_built() && has_url), "{html}");
+    assert_eq!(
+        html.contains("make dashboard"),
+        !covey_dashboard::is_built()
+    );
     // The text includes names from peers, so browsers must not interpret it as markup.
     let plain = response_of(alone.admin_get("/plain")).await;
     assert_eq!(plain.headers()["content-type"], "text/plain; charset=utf-8");

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use covey::ANY_MODEL;
+use covey_dashboard::History;
 use covey_router::workers::{ModelCard, Models};
 use covey_status::text::duration;
 use covey_status::{GatewayView, Incident, PoolDetails, SelfCheckView, WorkerDetails};
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use super::Assessment;
 use crate::clock::unix_ms;
 use crate::config::Config;
-use crate::dashboard::History;
 use crate::gateway::Gateway;
 use crate::reload::cache_size_warning;
 

@@ -31,6 +31,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use covey_dashboard::History;
 use tokio::task::spawn_blocking;
 
 pub use crate::telemetry::decisions::DecisionsReport;
@@ -39,7 +40,6 @@ pub use doctor::DoctorReport;
 pub use report::{MeshReport, Quantiles};
 pub use rollout::Rollout;
 
-use crate::dashboard::{self, History};
 use crate::gateway::Gateway;
 use crate::lifecycle::Readiness;
 use crate::reload::cache_size_warning;
@@ -60,14 +60,14 @@ pub(crate) fn router(
     let guard = from_fn_with_state(Arc::clone(&gateway), guard::protect);
     let report_state = (Arc::clone(&gateway), Arc::clone(history));
 
-    let info = dashboard::Info {
+    let info = covey_dashboard::Info {
         mode: "live".to_owned(),
         label: gateway.router().config().mesh.name.to_string(),
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let plain =
         get(move |state| serve_plain(state, render_status)).with_state(report_state.clone());
-    let dashboard = dashboard::router_with_plain_page(info, Arc::clone(history), None, plain);
+    let dashboard = covey_dashboard::router_with_plain_page(info, Arc::clone(history), None, plain);
 
     let router = Router::new()
         .route(
@@ -176,7 +176,7 @@ async fn serve_plain(
         render_status(&printable::printable_report(&report))
     });
     match rendering.await {
-        Ok(text) => dashboard::plain_page(&text),
+        Ok(text) => covey_dashboard::plain_page(&text),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

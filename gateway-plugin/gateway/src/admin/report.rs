@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use covey::RoutingMode;
+use covey_dashboard::History;
 use covey_mesh::status::Status;
 use covey_router::Outcome;
 use covey_status::{PoolDetails, WorkerDetails};
@@ -15,7 +16,6 @@ use strum::VariantArray as _;
 
 use super::{Assessment, Rollout};
 use crate::clock::unix_ms;
-use crate::dashboard::History;
 use crate::gateway::Gateway;
 use crate::http::Fault;
 use crate::lifecycle::Readiness;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use covey::WorkerId;
 use covey::internal::supervise;
+use covey_dashboard::History;
 use covey_mesh::input::{Local, RoutingStats};
 use covey_mesh::status::{PeerStatus, Phase, Status};
 use covey_status::{
@@ -20,7 +21,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::local_report::LocalReporter;
 use crate::clock::unix_ms;
-use crate::dashboard::History;
 use crate::gateway::Gateway;
 
 /// The shortest interval between two status polls.

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey::internal::supervise;
+use covey_dashboard::History;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::dashboard::History;
 use crate::gateway::Gateway;
 use crate::{admin, discovery};
 

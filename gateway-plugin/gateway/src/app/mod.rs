@@ -3,6 +3,5 @@
 pub(crate) mod control_plane;
 mod run;
 
-#[cfg(feature = "embedded")]
 pub(crate) use run::bind;
 pub use run::{RunError, Running, run, start};

@@ -59,7 +59,7 @@ pub enum Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command_line::{command, violations};
+    use covey_command_line::{command, violations};
 
     #[test]
     fn all_commands_follow_the_convention() {

@@ -116,7 +116,6 @@ impl Observer {
     }
 
     /// Ends an attempt whose failure an embedding gateway has classified. Returns the lease, unless it had ended.
-    #[cfg(feature = "embedded")]
     pub(crate) fn into_failed_lease(mut self, failure: Failure) -> Option<Lease> {
         let fault = match failure {
             Failure::Status(status) => {

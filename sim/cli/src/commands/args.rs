@@ -1,4 +1,4 @@
-//! The command tree of `covey-sim`, which follows the conventions in [`covey_gateway::command_line`].
+//! The command tree of `covey-sim`, which follows the conventions in [`covey_command_line`].
 
 use clap::{Parser, Subcommand};
 use covey_worker::http::WorkerArgs;
@@ -55,7 +55,7 @@ pub enum Live {
 
 #[cfg(test)]
 mod tests {
-    use covey_gateway::command_line::{command, violations};
+    use covey_command_line::{command, violations};
 
     use super::*;
 

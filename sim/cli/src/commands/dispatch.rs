@@ -4,19 +4,19 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use covey_gateway::command_line::{self, COULD_NOT_RUN};
+use covey_command_line::COULD_NOT_RUN;
 use tokio::runtime::Runtime;
 
 use super::args::{Cli, Command, Live};
 use crate::demo;
 
-/// Runs `covey-sim` with the process's arguments, and returns an exit code as defined in [`command_line`].
+/// Runs `covey-sim` with the process's arguments, and returns an exit code as defined in [`covey_command_line`].
 ///
 /// This function is neither async nor inlined, so that the binary crate does not compile every command's future again.
 #[must_use]
 #[inline(never)]
 pub fn main() -> ExitCode {
-    let cli: Cli = command_line::parse();
+    let cli: Cli = covey_command_line::parse();
     dispatch(cli.command).unwrap_or_else(|error| {
         // Unlike `writeln!`, `eprintln!` panics if the reader has closed the pipe.
         let _ = writeln!(std::io::stderr(), "covey-sim: {error:#}");

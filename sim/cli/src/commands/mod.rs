@@ -28,7 +28,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
+use covey_command_line::{COULD_NOT_RUN, exit_code};
 use covey_simulator::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use serde::Serialize;
 

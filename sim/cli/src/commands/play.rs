@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use covey_gateway::dashboard::{History, Info, is_built, router};
+use covey_dashboard::{History, Info, is_built, router};
 use covey_status::{MeshSnapshot, SCHEMA, VERSION};
 use covey_worker::http::shutdown_signal;
 use tokio::net::TcpListener;

@@ -5,7 +5,7 @@ mod page;
 use std::collections::BTreeMap;
 
 use clap::{Arg, Command};
-use covey_gateway::command_line::command;
+use covey_command_line::command;
 use covey_gateway::config::{Settings, flag_for_setting};
 
 use self::page::{check, escaped, table};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use covey_command_line::{ADMIN_DEFAULT, ADMIN_VARIABLE};
 use covey_router::Endpoint;
 
-use crate::command_line::{ADMIN_DEFAULT, ADMIN_VARIABLE};
 use crate::config::quantity::{parse_duration, parse_duration_or_zero};
 
 /// The `--admin` flag, shared by all commands that query gateways.

@@ -1,4 +1,4 @@
-//! The dashboard's static files. Optimized builds embed them, and debug builds load them once from the source tree.
+//! The dashboard's static files. They are embedded, except that debug builds in the repository load them from disk.
 
 use std::fs;
 use std::path::Path;
