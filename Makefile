@@ -6,7 +6,7 @@
   benchmark benchmark-admission benchmark-build cpu figures fit-engines suite goodput bench bench-baselines smg dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-PROGRAMS := -p covey-gateway --bin covey -p covey-sim --bin covey-sim
+PROGRAMS := -p covey-gateway --bin covey -p covey-simulator-cli --bin covey-sim
 SIM := "$(TARGET)/release/covey-sim"
 LIVE := "$(TARGET)/release/covey-live"
 PAGE := gateway-plugin/dashboard
@@ -126,7 +126,7 @@ checks:
 
 # Build into a separate directory, so that the deliberate bugs never end up in target/release.
 mutants: cargo ## Show the seed and the invariant that find each known bug
-	@cargo build --release -p covey-sim --bin covey-sim --features mutants --target-dir "$(TARGET)/mutants"
+	@cargo build --release -p covey-simulator-cli --bin covey-sim --features mutants --target-dir "$(TARGET)/mutants"
 	@"$(TARGET)/mutants/release/covey-sim" swarm --mutant all $(ARGS)
 
 fuzz: cargo ## Fuzz the decoders for untrusted input (MINUTES=5; needs C++)

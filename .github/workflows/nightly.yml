@@ -19,7 +19,7 @@ jobs:
       # Each run uses new seeds, and prints the ones that fail.
       - run: |
           first=$((GITHUB_RUN_NUMBER * 1000000))
-          cargo run --locked --release -p covey-sim -- swarm --check-coverage --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
+          cargo run --locked --release -p covey-simulator-cli -- swarm --check-coverage --seeds "$first..$((first + 1000000))" --jobs "$(nproc)" --time 3600s
 
   costs:
     runs-on: ubuntu-24.04

@@ -12,7 +12,7 @@ const TARGET = process.env.CARGO_TARGET_DIR ?? new URL('../../../target', import
 const BIN_DIR = process.env.BIN_DIR ?? join(TARGET, process.env.PROFILE_DIR ?? 'debug');
 export const binary = (name) => {
   const path = join(BIN_DIR, name);
-  if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-sim`);
+  if (!existsSync(path)) throw new Error(`no ${path}: cargo build -p covey-gateway -p covey-simulator-cli`);
   return path;
 };
 export const pause = (ms) =>

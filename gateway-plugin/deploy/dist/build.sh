@@ -50,7 +50,7 @@ write_wheel() (
 .ci/install maturin
 cargo build "${options[@]}" -p covey-gateway --features "$FEATURES" --bins
 # Build the simulator alone, as Maturin does, so that Cargo selects the same features for both.
-cargo build "${options[@]}" -p covey-sim --bins
+cargo build "${options[@]}" -p covey-simulator-cli --bins
 
 rm -rf "$out"
 mkdir -p "$out/bin"

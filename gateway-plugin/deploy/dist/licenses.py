@@ -51,7 +51,7 @@ def crates(target, features):
         "-p",
         "covey-gateway",
         "-p",
-        "covey-sim",
+        "covey-simulator-cli",
         "--edges",
         "normal,no-proc-macro",
         "--prefix",

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    covey_sim::commands::main()
+    covey_simulator_cli::commands::main()
 }

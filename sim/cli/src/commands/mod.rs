@@ -74,7 +74,7 @@ fn find_mutants(name: &str) -> Result<&'static [Mutant]> {
     if !COMPILED_IN {
         bail!(
             "--mutant needs a build with mutants: run `make mutants`, or \
-             `cargo build --release -p covey-sim --features mutants --target-dir target/mutants`"
+             `cargo build --release -p covey-simulator-cli --features mutants --target-dir target/mutants`"
         );
     }
 

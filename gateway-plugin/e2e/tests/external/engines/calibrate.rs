@@ -5,10 +5,10 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use covey_sim::calibrate::{Endpoint, Request, Target as _, Timeline, random_tokens};
 use covey_simulator::compare::{Period, compare};
 use covey_simulator::kernel::Random;
 use covey_simulator::scenario::file::{Overrides, Scenario};
+use covey_simulator_cli::calibrate::{Endpoint, Request, Target as _, Timeline, random_tokens};
 use serde_json::json;
 
 use super::engine::Engine;

@@ -174,7 +174,7 @@ fn sections(command: &Command, level: &str, gateway: &[[String; 2]]) -> String {
 fn commands() {
     let mut programs = [
         command::<covey_gateway::cli::args::Cli>(),
-        command::<covey_sim::commands::Cli>(),
+        command::<covey_simulator_cli::commands::Cli>(),
     ];
     programs.iter_mut().for_each(Command::build);
     let gateway = arguments(programs[0].find_subcommand("gateway").unwrap());

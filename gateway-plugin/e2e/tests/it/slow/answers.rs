@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use covey_sim::commands::history::SnapshotRecorder;
 use covey_simulator::scenario::file::{Overrides, Scenario};
 use covey_simulator::world::{Checks, RunOptions, Served, World};
+use covey_simulator_cli::commands::history::SnapshotRecorder;
 use covey_status::MeshSnapshot;
 
 const SLO: &str = "slo = { ttft = '1s', ttft_per_1000_tokens = '62.5ms', tpot = '50ms' }";
