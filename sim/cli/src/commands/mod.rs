@@ -28,7 +28,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use covey_gateway::command_line::{COULD_NOT_RUN, exit_code};
+use covey_command_line::{COULD_NOT_RUN, exit_code};
 use covey_simulator::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use serde::Serialize;
 
@@ -74,7 +74,7 @@ fn find_mutants(name: &str) -> Result<&'static [Mutant]> {
     if !COMPILED_IN {
         bail!(
             "--mutant needs a build with mutants: run `make mutants`, or \
-             `cargo build --release -p covey-sim --features mutants --target-dir target/mutants`"
+             `cargo build --release -p covey-simulator-cli --features mutants --target-dir target/mutants`"
         );
     }
 

@@ -5,7 +5,7 @@ mod page;
 use std::collections::BTreeMap;
 
 use clap::{Arg, Command};
-use covey_gateway::command_line::command;
+use covey_command_line::command;
 use covey_gateway::config::{Settings, flag_for_setting};
 
 use self::page::{check, escaped, table};
@@ -174,7 +174,7 @@ fn sections(command: &Command, level: &str, gateway: &[[String; 2]]) -> String {
 fn commands() {
     let mut programs = [
         command::<covey_gateway::cli::args::Cli>(),
-        command::<covey_sim::commands::Cli>(),
+        command::<covey_simulator_cli::commands::Cli>(),
     ];
     programs.iter_mut().for_each(Command::build);
     let gateway = arguments(programs[0].find_subcommand("gateway").unwrap());
