@@ -62,7 +62,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     network.set_link(Link::Down);
     network.handle(A, placement(&[1, 2, 3]));
     network.handle(B, placement(&[1, 2, 4, 5]));
-    network.run(LOG_AGE_MS + 10_000);
+    network.run(LOG_AGE_MS + 20_000);
     assert_eq!(network.blocks(), [3, 4]);
 
     println!("The link returns. The nodes compare their replicas, and fetch what differs.");
