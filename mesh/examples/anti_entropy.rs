@@ -63,7 +63,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     network.set_link(Link::Down);
     network.handle(A, placement(&[1, 2, 3]));
     network.handle(B, placement(&[1, 2, 4, 5]));
-    network.run(millis(LOG_AGE_MAX) + 10_000);
+    network.run(millis(LOG_AGE_MAX) + 20_000);
     assert_eq!(network.blocks(), [3, 4]);
 
     println!("The link returns. The nodes compare their replicas, and fetch what differs.");
@@ -80,13 +80,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn node(name: &str, id: u64) -> Result<Node, Box<dyn Error>> {
     let config = NodeConfig::new(GatewayName::new(name)?);
     let replica_id = ReplicaId::new(id, 0);
-    Ok(Node::new(
-        config,
-        replica_id,
-        id,
-        MonoTime::default(),
-        WallMs(0),
-    ))
+    let now = MonoTime::default();
+    Ok(Node::new(config, replica_id, id, now, WallMs(0)))
 }
 
 /// Two nodes and the link between them, in virtual time.
@@ -120,10 +115,8 @@ impl Network {
         for node in &self.nodes {
             let name = &node.config().name;
             let blocks = node.replica().counts().blocks;
-            println!(
-                "  {name}: {blocks} blocks, digest {:?}",
-                node.replica().digest()
-            );
+            let digest = node.replica().digest();
+            println!("  {name}: {blocks} blocks, digest {digest:?}");
         }
     }
 
@@ -137,10 +130,7 @@ impl Network {
                 self.handle(peer, Input::Received { from, bytes });
             } else if let Output::MeshEvent(MeshEvent::RepairStarted { reason, .. }) = output {
                 let name = &self.nodes[index].config().name;
-                println!(
-                    "  {name} starts a repair session (reason: {})",
-                    reason.name()
-                );
+                println!("  {name} starts a repair session (reason: {reason:?})");
                 self.repairs.push(reason);
             }
         }
