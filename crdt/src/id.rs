@@ -132,7 +132,7 @@ impl ModelName {
 /// The identity under which a gateway writes. The gateway takes a new ID at every start.
 ///
 /// An ID consists of a 48-bit start time in milliseconds, followed by 80 random bits. IDs therefore sort by start time,
-/// which lets version vectors keep only the newest ones (P14).
+/// which lets version vectors keep only the newest ones (P10).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u128);
 
@@ -299,7 +299,7 @@ impl fmt::Debug for BootId {
 
 /// One lifetime of a worker's cache. When replicas merge, the higher counter wins, and the boot ID breaks ties.
 ///
-/// A gateway raises the incarnation when a fresh probe of the worker finds a different boot ID (P12).
+/// A gateway raises the incarnation when a fresh probe of the worker finds a different boot ID (P8).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation {
     /// Number of observed boot ID changes.
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn p14_replica_ids_are_ordered_by_their_start_time() {
+    fn p10_replica_ids_are_ordered_by_their_start_time() {
         let (old, new) = (
             ReplicaId::new(1_764_000_000_000, u128::MAX),
             ReplicaId::new(1_764_000_000_001, 0),

@@ -71,7 +71,7 @@ impl Hlc {
 }
 
 /// When an op was created, and by which replica. Timestamps are totally ordered. They are also unique, unless a running
-/// gateway was cloned and two processes share a replica ID (P16).
+/// gateway was cloned and two processes share a replica ID (P12).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp {
     /// The hybrid logical clock reading.

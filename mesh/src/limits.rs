@@ -61,7 +61,7 @@ pub const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
 pub const SUMMARY_PERIOD: Duration = Duration::from_secs(1);
 /// How often the node scans for idle placements and unlisted workers.
 pub(crate) const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
-/// The interval between routine anti-entropy sessions with a random peer (P13), with ±12.5 % jitter.
+/// The interval between routine anti-entropy sessions with a random peer (P9), with ±12.5 % jitter.
 pub const REPAIR_PERIOD: Duration = Duration::from_mins(1);
 
 // --- Logs ---
@@ -94,7 +94,7 @@ pub(crate) const HELD_AGE_MAX: Duration = Duration::from_secs(5);
 pub const WAITING_MAX: usize = 4_096;
 /// How many bytes of ops are queued for blocked peers.
 pub(crate) const PUSH_QUEUE_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum number of replica IDs in a version vector. The oldest are pruned first (P14).
+/// Maximum number of replica IDs in a version vector. The oldest are pruned first (P10).
 pub const REPLICA_IDS_MAX: usize = 4_096;
 /// Maximum number of received chunks that can wait for the op or repair reply that uses them.
 pub(crate) const STAGED_MAX: usize = 16_384;

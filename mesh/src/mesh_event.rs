@@ -139,7 +139,7 @@ pub enum MeshEvent {
         /// Number of writers.
         replica_ids: u32,
     },
-    /// Old replica IDs were pruned from the version vector (P14).
+    /// Old replica IDs were pruned from the version vector (P10).
     VectorCut {
         /// Number of replica IDs.
         replica_ids: u32,
@@ -154,7 +154,7 @@ pub enum MeshEvent {
     Clean,
     /// The replica became dirty: it contains state that its version vector does not account for yet.
     Dirty,
-    /// The gateway adopted other gateways' mesh time, which differed from its own (P11).
+    /// The gateway adopted other gateways' mesh time, which differed from its own (P7).
     TimeAdopted {
         /// How far its mesh time stepped, in milliseconds; negative if it stepped back.
         step_ms: i64,
@@ -242,7 +242,7 @@ pub enum RepairReason {
     Mismatch,
     /// Chain content is missing and the peer cannot send it.
     Unresolved,
-    /// Routine anti-entropy with a random peer (P13).
+    /// Routine anti-entropy with a random peer (P9).
     Periodic,
 }
 
@@ -264,7 +264,7 @@ pub enum AbortReason {
     LinkDown,
     /// The donor refused because it is joining.
     Refused,
-    /// A reply contained timestamps too far ahead of mesh time (P18).
+    /// A reply contained timestamps too far ahead of mesh time (P14).
     FutureTimestamp,
     /// A reply did not parse or did not match the request.
     Malformed,

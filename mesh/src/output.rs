@@ -23,11 +23,11 @@ pub enum NewReplicaId {
     /// A peer has more ops from this replica ID than the node remembers writing, so the process must have been restored
     /// from a snapshot (R3).
     Restored,
-    /// Another process is using this replica ID, because the machine was cloned (P16).
+    /// Another process is using this replica ID, because the machine was cloned (P12).
     Cloned,
-    /// This replica ID is so old that version vectors no longer track it (P14).
+    /// This replica ID is so old that version vectors no longer track it (P10).
     BelowWatermark,
-    /// The replica that was restored from disk would overwrite newer state in the mesh (P17).
+    /// The replica that was restored from disk would overwrite newer state in the mesh (P13).
     SavedStateOutdated,
 }
 
@@ -74,7 +74,7 @@ pub enum FeedCommand {
     /// Asks the subscriber to republish its complete block set, in a generation higher than any replicated one.
     ///
     /// Sent when the current generation cannot continue: too many ops are queued, a higher generation was replicated
-    /// (P15), or a peer has a different state at the same position.
+    /// (P11), or a peer has a different state at the same position.
     OpenGeneration {
         /// The worker.
         worker: WorkerId,
@@ -139,7 +139,7 @@ pub enum Output {
         /// The reason.
         reason: NewReplicaId,
         /// The start time embedded in the new ID must be later than this, regardless of the wall clock. Version vectors
-        /// only track the newest IDs (P14).
+        /// only track the newest IDs (P10).
         after_ms: u64,
     },
 }

@@ -6,7 +6,7 @@
 //!
 //! Every gateway restart creates a replica ID, and IDs are ordered by start time. To stay bounded (I9), the vector
 //! drops all IDs at or below a *watermark*. Gateways adopt each other's watermarks, so they all drop the same IDs
-//! (P14).
+//! (P10).
 //!
 //! Each change is numbered with a local *version*, so that a peer can be sent only the entries that changed since its
 //! last update. The vector's hash is the sum of its entries' hashes, and is maintained incrementally.
@@ -424,7 +424,7 @@ mod tests {
         assert!(decode_positions(&[0; 25]).is_none());
     }
 
-    /// Hazard P14: gateways that cut different entries would fetch them from each other again and again.
+    /// Hazard P10: gateways that cut different entries would fetch them from each other again and again.
     #[test]
     fn vectors_that_are_cut_converge_with_their_watermarks() {
         let (mut one, mut other) = (VersionVector::default(), VersionVector::default());

@@ -29,7 +29,7 @@
 //! # Duplicate timestamps
 //!
 //! A timestamp normally has one segment. If a running gateway is cloned, however, both processes may use the same
-//! timestamp for different chains (P16). Segments are therefore keyed by timestamp and by the tip's path ID. To keep
+//! timestamp for different chains (P12). Segments are therefore keyed by timestamp and by the tip's path ID. To keep
 //! the representation canonical, there is one segment per branch, and shared blocks belong to the segment with the
 //! largest path ID.
 
@@ -88,7 +88,7 @@ struct Mark {
     timestamp: Timestamp,
 }
 
-/// The segments that share one timestamp. There is more than one only if a gateway was cloned (P16).
+/// The segments that share one timestamp. There is more than one only if a gateway was cloned (P12).
 type Segments = SmallVec<[Segment; 1]>;
 
 /// An older segment that lost its leading blocks to a newer placement.

@@ -30,7 +30,7 @@ pub(crate) struct Shape {
     /// The largest capacity that a worker update may set. A block has either 16 tokens or 32 bytes.
     pub(crate) capacity_tokens_max: u64,
     pub(crate) naming: Naming,
-    /// Whether some placements reuse an earlier timestamp with another chain, as a cloned gateway does (P16).
+    /// Whether some placements reuse an earlier timestamp with another chain, as a cloned gateway does (P12).
     pub(crate) is_cloned: bool,
 }
 

@@ -258,9 +258,9 @@ fn chains_longer_than_a_run_are_cut_extended_and_placed_again() {
     assert_eq!(depths.last(), Some(&5_500));
 }
 
-/// A cloned gateway uses one timestamp for two chains (P16).
+/// A cloned gateway uses one timestamp for two chains (P12).
 #[test]
-fn p16_two_paths_with_one_timestamp_both_survive() {
+fn p12_two_paths_with_one_timestamp_both_survive() {
     let at = timestamp(10, 0, 0);
     let all = [
         placement(&[1, 2, 3], at),
@@ -277,7 +277,7 @@ fn p16_two_paths_with_one_timestamp_both_survive() {
 }
 
 #[test]
-fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
+fn p12_blocks_with_one_timestamp_and_depth_are_cut_together() {
     let at = timestamp(10, 0, 0);
     let all = [
         placement(&[1, 2, 3], at),
@@ -302,7 +302,7 @@ fn p16_blocks_with_one_timestamp_and_depth_are_cut_together() {
 
 #[cfg(feature = "mutants")]
 #[test]
-fn p16_without_the_rule_the_state_depends_on_the_order() {
+fn p12_without_the_rule_the_state_depends_on_the_order() {
     let at = timestamp(10, 0, 0);
     let all = [placement(&[1, 2, 3], at), placement(&[1, 4], at)];
     let with_mutant = || covey_crdt::mutant::with("timestamps-keyed-alone", || agree(&all));

@@ -67,7 +67,7 @@ sweep! {
         any_order_gives_the_same_bits(&history, &one, &other);
     }
 
-    /// P16: paths that share a timestamp all survive.
+    /// P12: paths that share a timestamp all survive.
     fn any_order_gives_the_same_bits_with_reused_timestamps(
         history in generate::history(TIGHT_CLONED), one in schedule(), other in schedule(),
     ) {

@@ -383,8 +383,8 @@ lattice_tests! {
     replicas_with_tight_caches_are_a_lattice, TIGHT;
     replicas_with_long_chains_are_a_lattice, LONG;
     replicas_with_aliased_chains_are_a_lattice, CUT_3;
-    p16_replicas_with_reused_timestamps_are_a_lattice, TIGHT_CLONED;
-    p16_replicas_with_long_chains_and_reused_timestamps_are_a_lattice, LONG_CLONED;
+    p12_replicas_with_reused_timestamps_are_a_lattice, TIGHT_CLONED;
+    p12_replicas_with_long_chains_and_reused_timestamps_are_a_lattice, LONG_CLONED;
 }
 
 macro_rules! change_tests {
@@ -401,7 +401,7 @@ macro_rules! change_tests {
 change_tests! {
     changes_during_a_session_lose_nothing_in_tight_caches, TIGHT;
     changes_during_a_session_lose_nothing_of_long_chains, LONG;
-    p16_changes_during_a_session_lose_no_reused_timestamps, TIGHT_CLONED;
+    p12_changes_during_a_session_lose_no_reused_timestamps, TIGHT_CLONED;
 }
 
 proptest! {

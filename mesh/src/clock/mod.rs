@@ -1,4 +1,4 @@
-//! [`MeshClock`] keeps *mesh time*, from which all timestamps are taken: the monotonic clock plus an offset (P11).
+//! [`MeshClock`] keeps *mesh time*, from which all timestamps are taken: the monotonic clock plus an offset (P7).
 //!
 //! Timestamps only rank blocks by recency and measure their age, so the gateways must agree on a time, but that time
 //! need not be the date. The wall clock merely supplies the first offset, and stepping it later changes nothing.

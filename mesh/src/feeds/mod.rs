@@ -13,7 +13,7 @@
 //! its complete state. This happens in the following cases:
 //!
 //! - The subscriber is ahead of the feed, and the ops in between do not turn up within 2 s. A publisher with a complete
-//!   state does not wait if another gateway opened a higher generation (P15). A standby that is behind asks for the
+//!   state does not wait if another gateway opened a higher generation (P11). A standby that is behind asks for the
 //!   publisher's state instead.
 //! - Two gateways have different ops or states at the same key, for example because two engine processes share a boot
 //!   ID. A subscriber that has *diverged* from the feed publishes nothing until it opens a generation or receives

@@ -59,7 +59,7 @@ pub enum Input {
     Link(Link),
     /// A report from the failure detector. Reports may be late, wrong or flapping.
     Member(Member),
-    /// The transport found another process with this node's replica ID, which means that the machine was cloned (P16).
+    /// The transport found another process with this node's replica ID, which means that the machine was cloned (P12).
     ReplicaIdTaken,
     /// The deadline returned by [`Node::next_deadline`](crate::node::Node::next_deadline) has passed.
     Elapsed,
@@ -87,7 +87,7 @@ pub enum Local {
         /// The worker.
         worker: WorkerId,
         /// The worker's incarnation when the probe started. Used to discard results that predate an engine restart
-        /// (P12).
+        /// (P8).
         started_at: Incarnation,
         /// The engine's boot ID.
         boot_id: BootId,

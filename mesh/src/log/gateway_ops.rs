@@ -1,6 +1,6 @@
 //! Publishes this gateway's ops, and applies those of other gateways in log order.
 //!
-//! A received op is *held* while it follows a gap, has a timestamp in the future (P18), or lacks its block hashes. The
+//! A received op is *held* while it follows a gap, has a timestamp in the future (P14), or lacks its block hashes. The
 //! version vector counts only applied ops, so equal vectors imply equal state (I1), and it never moves backwards (I4).
 
 use std::sync::Arc;

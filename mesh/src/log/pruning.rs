@@ -2,7 +2,7 @@
 //!
 //! A full vector drops its oldest IDs with their logs, and raises its *watermark* to the newest dropped ID. Gateways
 //! adopt each other's watermarks, so they all track the same IDs. A gateway whose own ID is dropped takes a new one
-//! (P14).
+//! (P10).
 
 use covey_crdt::id::ReplicaId;
 
@@ -14,7 +14,7 @@ use crate::output::NewReplicaId;
 impl Logs {
     /// Returns whether the node can publish ops under its current replica ID.
     ///
-    /// If the version vector is full of newer IDs, it could not count this node's ops (P14). In that case, this method
+    /// If the version vector is full of newer IDs, it could not count this node's ops (P10). In that case, this method
     /// halts the node and requests a new ID.
     pub(crate) fn can_publish(&self, ctx: &mut Context) -> bool {
         if let Some(oldest) = self.vector.oldest_if_full(ctx.sizes.replica_ids)
@@ -26,7 +26,7 @@ impl Logs {
     }
 
     /// Requests a replica ID above all known ones, as in a Lamport clock. The wall clock cannot be relied on for that, and
-    /// an ID just above the watermark would be the next to be dropped (P14).
+    /// an ID just above the watermark would be the next to be dropped (P10).
     fn request_newest_replica_id(&self, ctx: &mut Context) {
         let writers = self.vector.replica_ids().map(|(writer, _)| writer);
         let newest = writers.fold(self.vector.watermark(), Ord::max);
@@ -39,7 +39,7 @@ impl Logs {
         self.remove_pruned_logs(ctx, &pruned);
     }
 
-    /// Adopts a peer's watermark if it is higher, so that all gateways track the same replica IDs (P14).
+    /// Adopts a peer's watermark if it is higher, so that all gateways track the same replica IDs (P10).
     pub(crate) fn raise_watermark(&mut self, ctx: &mut Context, watermark: ReplicaId) {
         if watermark > self.vector.watermark() {
             let pruned = self.vector.raise_watermark(watermark);

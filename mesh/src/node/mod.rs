@@ -311,7 +311,7 @@ impl Node {
         self.ctx.wall = wall;
     }
 
-    /// Moves mesh time to the median of the gateways' times (P11), and tells the host.
+    /// Moves mesh time to the median of the gateways' times (P7), and tells the host.
     fn follow_mesh_time(&mut self) {
         let step_ms = self.clock.follow_median(self.ctx.now);
         self.ctx.time = self.clock.time(self.ctx.now);
@@ -429,7 +429,7 @@ impl Node {
         }
     }
 
-    /// Starts pushing to the peers that connected while this node withheld its state (P17).
+    /// Starts pushing to the peers that connected while this node withheld its state (P13).
     fn start_pushing(&mut self) {
         for (replica_id, peer) in &self.members.peers {
             if peer.has_accepted_us {
@@ -891,7 +891,7 @@ impl Node {
             // Already handled by `on_received`.
             Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
 
-            // Our ops may build on outdated saved state (P17). The peer will ask again.
+            // Our ops may build on outdated saved state (P13). The peer will ask again.
             Message::Pull(_) if repair.withholds_state() => {
                 ctx.send(from, Class::Repair, &Message::PullEnd(PullEnd::default()));
             }

@@ -7,7 +7,7 @@
 //! Only the first section's version vector is certain to be covered by every section, so the new process adopts that
 //! one. Later positions become *targets*: the replica is *dirty* until its vector reaches them (P4). A clean replica's
 //! vector therefore still describes its state exactly (I1), and gateways that saved at different times reconcile as
-//! they would after a partition. A replica that would overwrite newer state is discarded instead (P17).
+//! they would after a partition. A replica that would overwrite newer state is discarded instead (P13).
 //!
 //! The new process continues the saved mesh time, advanced by the time that has passed on the wall clock.
 //!

@@ -4,10 +4,10 @@
 //! whatever differs. A node runs one session at a time. It starts one:
 //!
 //! - to *join* the mesh at startup (R7),
-//! - to check state that it restored from disk, if it joined alone (P17),
+//! - to check state that it restored from disk, if it joined alone (P13),
 //! - when ops that it missed were *trimmed* from a peer's log, or the block hashes that they refer to are gone,
 //! - when its digest differs from a peer's and pulling ops will not fix that, and
-//! - once a minute, with a random peer (P13).
+//! - once a minute, with a random peer (P9).
 //!
 //! The donor keeps applying ops during a session, so every reply includes its current version vector. At the end, the
 //! receiver adopts the vector from the *first* reply. This is safe because each part of the state was either found
@@ -128,12 +128,12 @@ impl Repair {
     }
 
     /// Returns whether the node joined alone with saved state, and must not send ops or state until it has checked that
-    /// state (P17). A node that is still joining sends neither anyway.
+    /// state (P13). A node that is still joining sends neither anyway.
     pub(crate) const fn withholds_state(&self) -> bool {
         self.has_joined && self.saved.is_unchecked()
     }
 
-    /// Starts the session that a node with saved state skipped by joining alone, as soon as it has a peer (P17).
+    /// Starts the session that a node with saved state skipped by joining alone, as soon as it has a peer (P13).
     pub(crate) fn check_saved_state(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
         let is_due = self.saved.needs_session() && self.has_joined && !self.is_running();
         if !is_due || !members.peers.values().any(|peer| peer.has_accepted_us) {
@@ -217,7 +217,7 @@ impl Repair {
             return self.reject_reply(ctx, members, from);
         };
 
-        // Merging a timestamp from the future would drag our hybrid logical clock along with it (P18).
+        // Merging a timestamp from the future would drag our hybrid logical clock along with it (P14).
         let is_from_future = reply.newest().is_some_and(|newest| ctx.is_future(newest));
         if is_from_future && !mutant::is_active("future-slice-accepted") {
             members.avoid_donor(from, ctx.now + AVOID_FUTURE_FOR);
@@ -458,7 +458,7 @@ impl Repair {
         }
     }
 
-    /// Starts a routine session with a random donor when one is due (P13).
+    /// Starts a routine session with a random donor when one is due (P9).
     ///
     /// Comparing digests is not enough to detect lost ops, because version vectors are rarely equal in a busy mesh.
     fn start_periodic(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {

@@ -1,4 +1,4 @@
-//! [`SavedState`]: keeps a replica that was restored from disk from overwriting newer state (P17).
+//! [`SavedState`]: keeps a replica that was restored from disk from overwriting newer state (P13).
 //!
 //! In a merge, a worker's higher incarnation wins. But a mesh that has lost its state counts incarnations from 1 again,
 //! so an old incarnation on disk can outrank the current one, and would erase its placements and labels everywhere.

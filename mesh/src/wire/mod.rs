@@ -83,7 +83,7 @@ pub(crate) struct Exchange {
     pub digest: ByteBuf,
     /// A hash of the entire version vector.
     pub vector: u64,
-    /// The sender no longer tracks replica IDs at or below this one (P14).
+    /// The sender no longer tracks replica IDs at or below this one (P10).
     pub watermark: Id,
     /// The gateway log positions that changed, as position rows.
     pub replica_ids: ByteBuf,

@@ -81,7 +81,7 @@ impl Workers {
     }
 
     /// Publishes a worker's labels from a discarded replica, unless the mesh has newer labels or knows a different
-    /// engine process (P17).
+    /// engine process (P13).
     pub(crate) fn republish_labels(
         &mut self,
         ctx: &mut Context,
@@ -182,7 +182,7 @@ impl Workers {
         let record = logs.replica.record(&worker);
         let current = record.map_or(&unknown, |record| &record.incarnation);
 
-        // If the incarnation changed during the probe, the result may come from the previous engine process (P12). An
+        // If the incarnation changed during the probe, the result may come from the previous engine process (P8). An
         // incarnation restored from disk predates all our probes, so even the first probe can replace it.
         let is_restored = self.restored.remove(&worker).as_ref() == Some(current);
         let is_stale = current != incarnation_at_start && !is_restored;

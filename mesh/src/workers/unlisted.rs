@@ -198,7 +198,7 @@ fn last_use(replica: &Replica, worker: &WorkerId) -> Option<Timestamp> {
 }
 
 /// Discards the blocks in a worker's feed by opening an empty generation. If the worker was only cut off, its
-/// subscriber answers with a higher generation that has all the blocks again (P15).
+/// subscriber answers with a higher generation that has all the blocks again (P11).
 fn expire_feed(ctx: &mut Context, logs: &mut Logs, worker: &WorkerId) {
     let Some(feed) = logs.replica.feed(worker).filter(|feed| feed.blocks() > 0) else {
         return;

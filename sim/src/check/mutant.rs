@@ -72,39 +72,39 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "median-without-self",
         found_by: FoundBy::Swarm(80),
-        description: "P11 off: a gateway has no vote in its own median, so it follows a single peer with a wrong time",
+        description: "P7 off: a gateway has no vote in its own median, so it follows a single peer with a wrong time",
     },
     Mutant {
         name: "late-probe-believed",
         found_by: FoundBy::Swarm(16),
-        description: "P12 off: a probe that started before the incarnation was adopted can raise it with the old \
+        description: "P8 off: a probe that started before the incarnation was adopted can raise it with the old \
             boot ID",
     },
     Mutant {
         name: "no-periodic-repair",
         found_by: FoundBy::Test,
-        description: "P13 off: a gateway starts repair sessions only if vectors or digests differ",
+        description: "P9 off: a gateway starts repair sessions only if vectors or digests differ",
     },
     Mutant {
         name: "vector-cut-locally",
         found_by: FoundBy::Swarm(49),
-        description: "P14 off: gateways drop different vector entries, fetch them again and drop them again",
+        description: "P10 off: gateways drop different vector entries, fetch them again and drop them again",
     },
     Mutant {
         name: "overtaken-feed-continues",
         found_by: FoundBy::Test,
-        description: "P15 off: a publisher continues its generation although the replicated feed has a higher \
+        description: "P11 off: a publisher continues its generation although the replicated feed has a higher \
             one",
     },
     Mutant {
         name: "cloned-replica-id-continues",
         found_by: FoundBy::Test,
-        description: "P16 off: two processes with one replica ID both continue to use it",
+        description: "P12 off: two processes with one replica ID both continue to use it",
     },
     Mutant {
         name: "timestamps-keyed-alone",
         found_by: FoundBy::Test,
-        description: "P16 off: of two paths with one timestamp, only the first to arrive is stored",
+        description: "P12 off: of two paths with one timestamp, only the first to arrive is stored",
     },
     Mutant {
         name: "tombstones-uncut",
@@ -145,7 +145,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "future-slice-accepted",
         found_by: FoundBy::Swarm(135),
-        description: "P18 off: repair accepts timestamps and watermarks beyond the clock tolerance",
+        description: "P14 off: repair accepts timestamps and watermarks beyond the clock tolerance",
     },
     Mutant {
         name: "adopts-v-end",
@@ -193,7 +193,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "follows-latest-clock",
         found_by: FoundBy::Swarm(135),
-        description: "P11 off: gateways follow the latest time instead of the median, so one fast clock ages all coverage",
+        description: "P7 off: gateways follow the latest time instead of the median, so one fast clock ages all coverage",
     },
     Mutant {
         name: "timestamps-before-joining",

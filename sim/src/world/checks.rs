@@ -243,7 +243,7 @@ impl World {
         }
     }
 
-    /// Checks that a node has accepted no timestamp from the future (rule P18), and keeps none for long after its time
+    /// Checks that a node has accepted no timestamp from the future (rule P14), and keeps none for long after its time
     /// has stepped back (rule R8).
     fn check_future_timestamps(&mut self, slot_index: usize) {
         let slot = &self.slots[slot_index];
@@ -267,14 +267,14 @@ impl World {
                 "{} has a timestamp of {ms} ms on {worker}, above the limit of {limit_ms} ms",
                 slot.name
             );
-            self.report_violation("P18", message);
+            self.report_violation("P14", message);
         }
     }
 
     /// Checks that replicas only record worker incarnations (cache lifetimes) that really existed (I5).
     ///
     /// The boot ID must be one that the engine has used. The incarnation counter must not exceed the number of engine
-    /// starts plus the increments that an operator forced (rule P12). Without a start time, only counted restarts qualify.
+    /// starts plus the increments that an operator forced (rule P8). Without a start time, only counted restarts qualify.
     fn check_boot_ids(&mut self) {
         let mut violations = Vec::new();
         for (worker, engine) in self.engines.iter().enumerate() {

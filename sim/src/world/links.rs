@@ -102,7 +102,7 @@ impl World {
     /// Decides whether `node` accepts a connection from `peer`, which presents `replica_id`.
     ///
     /// If another process with that replica ID has an established, working link, `peer` is rejected and told that its
-    /// ID is taken (rule P16). A recent or silent link is replaced instead.
+    /// ID is taken (rule P12). A recent or silent link is replaced instead.
     fn accept_connection(&mut self, node: usize, replica_id: ReplicaId, peer: usize) -> bool {
         let Some(incumbent) = self
             .linked_slot(node, replica_id)

@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Counts a frame as idle traffic if it is sent to a healthy gateway during the measurement. Periodic repair
-    /// sessions (rule P13) are exempt.
+    /// sessions (rule P9) are exempt.
     pub(super) fn count_idle_frame(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let is_measuring =
             self.quiet.is_some_and(|quiet| quiet.is_measuring) && self.is_healthy(to);

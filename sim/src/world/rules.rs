@@ -26,7 +26,7 @@ impl StateBeforeInput {
 
     /// Checks that the node wrote no operations while it was joining (rule R7).
     pub(super) fn check(&self, name: &str, node: &Node) -> Option<Violation> {
-        // Nothing was written. The count can also drop to 0 if the node's ID is pruned from the vector (rule P14).
+        // Nothing was written. The count can also drop to 0 if the node's ID is pruned from the vector (rule P10).
         if node.vector().seq(node.replica_id()) <= self.written {
             return None;
         }
@@ -43,7 +43,7 @@ impl StateBeforeInput {
 
 impl World {
     /// Checks a step of a node's mesh time. Wrong clocks must not harm the others, so a gateway keeps its time for as long
-    /// as it is in contact with a majority of all gateways that shares this time (rule P11).
+    /// as it is in contact with a majority of all gateways that shares this time (rule P7).
     pub(super) fn check_time_step(&mut self, slot: usize, step_ms: i64) {
         self.slots[slot].time_adopted_us = self.now_us;
         let Some(node) = &self.slots[slot].node else {
@@ -80,7 +80,7 @@ impl World {
                 self.slots[slot].name,
                 self.slots.len()
             );
-            self.report_violation("P11", message);
+            self.report_violation("P7", message);
         }
     }
 

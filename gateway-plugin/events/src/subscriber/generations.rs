@@ -154,7 +154,7 @@ impl Subscriber {
     /// Reacts if another gateway has started a higher generation, because replicas then ignore this subscriber's ops.
     ///
     /// A publisher whose state is complete and up to date takes the feed back by starting an even higher generation
-    /// (P15). In all other cases, the subscriber requests the other gateway's state.
+    /// (P11). In all other cases, the subscriber requests the other gateway's state.
     pub(super) fn check_generation(&mut self, now: MonoTime) {
         let is_overtaken = self.has_state && overtakes(self.highest_generation(), self.generation);
         if !is_overtaken || mutant::is_active("overtaken-feed-continues") {

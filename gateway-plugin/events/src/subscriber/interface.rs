@@ -168,7 +168,7 @@ pub enum GenerationReason {
     /// The engine's full event history is available again.
     Recovered,
     /// Another gateway started a higher generation. Either this gateway is the publisher and overrides it with a
-    /// complete state (P15), or no gateway could hand off that generation's state.
+    /// complete state (P11), or no gateway could hand off that generation's state.
     Outrun,
     /// The previous generation cannot be continued, because earlier ops were lost or another gateway published a
     /// different state at the same position.

@@ -249,7 +249,7 @@ impl Probes {
     }
 
     /// Publishes the engine's boot ID and cache size to the mesh. `started_at` is the worker's incarnation from *before*
-    /// the probe, so that a late response from an earlier process cannot replace a later one (P12).
+    /// the probe, so that a late response from an earlier process cannot replace a later one (P8).
     pub fn publish_boot_id(
         &self,
         worker: &Worker,

@@ -42,7 +42,7 @@ pub struct Reporter {
     unreachable_since: Option<Instant>,
     metrics: Option<EngineMetrics>,
     restarts: RestartCounter,
-    /// The worker's incarnation at the last report, which is before the host reads the next one (P12).
+    /// The worker's incarnation at the last report, which is before the host reads the next one (P8).
     incarnation: Incarnation,
     request: Option<MetricsRequest>,
     wants_metrics: bool,

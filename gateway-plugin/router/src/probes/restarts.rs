@@ -5,7 +5,7 @@
 //! and different gateways' scrapes can arrive out of order.
 //!
 //! The restart count is the engine's [boot ID](counted_boot_id), and works like a Lamport clock. Each scrape is labelled
-//! with the highest count that was known *before* it started (P12), and a restart adds one to the *previous* scrape's
+//! with the highest count that was known *before* it started (P8), and a restart adds one to the *previous* scrape's
 //! label. All gateways that observe a restart therefore derive the same boot ID, even if the mesh already has it.
 
 use covey_crdt::id::Incarnation;

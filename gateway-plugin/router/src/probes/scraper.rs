@@ -71,7 +71,7 @@ enum State {
 #[derive(Clone)]
 struct Baseline {
     worker: Arc<Worker>,
-    /// Lets the mesh reject a late response from a process that has since been replaced (P12).
+    /// Lets the mesh reject a late response from a process that has since been replaced (P8).
     incarnation: Incarnation,
     mesh_requests: u32,
 }

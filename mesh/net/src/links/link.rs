@@ -87,7 +87,7 @@ pub(crate) enum Preferred {
     New,
     /// Keep the existing connection.
     Existing,
-    /// Either the peer lost the existing connection, or a cloned process is using its replica ID (P16). The caller must
+    /// Either the peer lost the existing connection, or a cloned process is using its replica ID (P12). The caller must
     /// check whether the existing connection still carries traffic.
     Undecided,
 }

@@ -44,7 +44,7 @@ pub(crate) struct LinkTable {
 
 /// A second connection from a peer that already has a long-standing link.
 ///
-/// If the existing link still carries traffic, two processes share a replica ID, and one must take a new ID (P16).
+/// If the existing link still carries traffic, two processes share a replica ID, and one must take a new ID (P12).
 /// Otherwise, the peer lost the link and is reconnecting.
 struct Undecided {
     link: Link,

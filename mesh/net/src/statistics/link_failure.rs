@@ -23,7 +23,7 @@ pub enum LinkFailure {
     Protocol,
     /// A send queue was full.
     Overloaded,
-    /// Another running process uses the same replica ID, so one of them must take a new ID (P16).
+    /// Another running process uses the same replica ID, so one of them must take a new ID (P12).
     ReplicaIdTaken,
     /// The address of a former peer now belongs to another gateway, possibly of another mesh.
     AddressReused,

@@ -1,4 +1,4 @@
-//! Wrong wall clocks keep no gateway out of the mesh, neither in the TLS handshake nor afterwards (P11).
+//! Wrong wall clocks keep no gateway out of the mesh, neither in the TLS handshake nor afterwards (P7).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Cloned and restored machines: processes that start with a replica ID that was already used (R3, P16).
+//! Cloned and restored machines: processes that start with a replica ID that was already used (R3, P12).
 
 use std::ops::Range;
 use std::time::Duration;

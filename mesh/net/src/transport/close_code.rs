@@ -23,7 +23,7 @@ pub(crate) enum CloseCode {
     Restarting = 7,
     /// A send queue was full.
     Overloaded = 8,
-    /// Another running process uses the peer's replica ID, so the peer must take a new one (P16).
+    /// Another running process uses the peer's replica ID, so the peer must take a new one (P12).
     ReplicaIdTaken = 9,
     /// The peer's secret is no longer accepted.
     Revoked = 10,

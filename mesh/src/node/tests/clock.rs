@@ -1,4 +1,4 @@
-//! Mesh time under wrong wall clocks: P11, P18 and R8.
+//! Mesh time under wrong wall clocks: P7, P14 and R8.
 
 use std::collections::BTreeSet;
 
@@ -362,7 +362,7 @@ fn sides_that_keep_their_times() -> Net {
 }
 
 #[test]
-fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_p18() {
+fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_p14() {
     let mut net = sides_that_keep_their_times();
     net.run(2_000);
 
@@ -379,7 +379,7 @@ fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_p18() {
 }
 
 #[test]
-fn state_from_the_future_is_not_merged_p18() {
+fn state_from_the_future_is_not_merged_p14() {
     let mut net = sides_that_keep_their_times();
     net.run(100);
 

@@ -1,4 +1,4 @@
-//! Hazards of feeds: publishers that crash, lost links, subscribers that disagree, overtaken feeds (P15), silence.
+//! Hazards of feeds: publishers that crash, lost links, subscribers that disagree, overtaken feeds (P11), silence.
 
 use std::collections::BTreeSet;
 
@@ -224,7 +224,7 @@ fn an_op_whose_predecessors_were_lost_with_their_gateway_leads_to_a_new_generati
 /// Hazard: after a partition, the generation that an isolated gateway opened replaces the live feed, and later events
 /// are ignored.
 #[test]
-fn a_higher_generation_of_the_publisher_replaces_that_of_an_isolated_gateway_p15() {
+fn a_higher_generation_of_the_publisher_replaces_that_of_an_isolated_gateway_p11() {
     let mut net = mesh(&["a", "b", "c"]);
     let publisher = with(&net, Role::Publisher)[0];
     let isolated = with(&net, Role::Off)[0];

@@ -1,4 +1,4 @@
-//! Hazards of repair sessions that end early (P4, P5, P6, R14), and of lost ops in a busy mesh (P13).
+//! Hazards of repair sessions that end early (P4, P5, P6, R14), and of lost ops in a busy mesh (P9).
 
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
@@ -153,7 +153,7 @@ fn a_joining_gateway_whose_only_donor_crashes_becomes_ready() {
 
 /// Hazard: digests are compared at equal vectors only. In a busy mesh there are none, and a lost op is never found.
 #[test]
-fn a_lost_op_is_repaired_although_vectors_are_never_equal_p13() {
+fn a_lost_op_is_repaired_although_vectors_are_never_equal_p9() {
     let mut net = Net::mesh_of(
         &["a", "b"],
         Sizes {

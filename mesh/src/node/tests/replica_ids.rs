@@ -1,4 +1,4 @@
-//! Hazards of replica IDs: restored snapshots (R3) and cloned machines (P16).
+//! Hazards of replica IDs: restored snapshots (R3) and cloned machines (P12).
 
 use std::collections::BTreeSet;
 
@@ -148,7 +148,7 @@ fn events_of_the_host_between_two_replica_ids_take_effect_in_the_next_one() {
 /// Hazard: a gateway joins with many waiting placements, and the first op raises the watermark above its replica ID.
 /// The other ops are applied without a number, so no peer receives them.
 #[test]
-fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_meanwhile_p14() {
+fn waiting_placements_are_published_in_the_next_replica_id_if_the_vector_is_cut_meanwhile_p10() {
     let mut net = Net::new(&[]);
     let sizes = Sizes {
         replica_ids: 2,
@@ -234,7 +234,7 @@ fn two_continuations_of_one_snapshot_do_not_keep_the_other_replicas_different() 
 
 /// Hazard: of two placements with one timestamp, only one survives a merge, and replicas stay different.
 #[test]
-fn a_cloned_gateway_takes_a_new_replica_id_and_placements_with_equal_timestamps_both_survive_p16() {
+fn a_cloned_gateway_takes_a_new_replica_id_and_placements_with_equal_timestamps_both_survive_p12() {
     let mut net = Net::mesh(&["a", "b", "c"]);
     net.probe(0, "t");
     net.place(0, [1, 2]);

@@ -132,7 +132,7 @@ fn an_op_that_was_lost_with_its_writer_does_not_keep_a_replica_dirty() {
     net.run(70_000);
     assert!(
         net.is_equal(1, joined) && net.is_equal(2, joined),
-        "the periodic session transfers the block (P13)"
+        "the periodic session transfers the block (P9)"
     );
 }
 

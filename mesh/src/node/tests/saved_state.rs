@@ -1,4 +1,4 @@
-//! Hazard: a gateway returns with saved state after the rest of the mesh has lost its own and started over (P17).
+//! Hazard: a gateway returns with saved state after the rest of the mesh has lost its own and started over (P13).
 
 use super::*;
 use crate::node::Restore;
@@ -78,7 +78,7 @@ fn reconnect(net: &mut Net, node: usize) {
 }
 
 #[test]
-fn p17_a_saved_incarnation_does_not_erase_newer_placements() {
+fn p13_a_saved_incarnation_does_not_erase_newer_placements() {
     // The same engine with a higher counter, an earlier engine with a higher counter, and one that wins the tie.
     for boot_ids in [&["a", "current"][..], &["a", "b"], &["z"]] {
         for expect_peers in [true, false] {
@@ -99,7 +99,7 @@ fn p17_a_saved_incarnation_does_not_erase_newer_placements() {
 }
 
 #[test]
-fn p17_a_saved_removal_does_not_erase_a_newer_drain() {
+fn p13_a_saved_removal_does_not_erase_a_newer_drain() {
     let mut net = after_state_loss(&["current"]);
     net.input(OLD, Input::Local(Local::Removed { worker: worker() }));
     net.run(100);
@@ -111,7 +111,7 @@ fn p17_a_saved_removal_does_not_erase_a_newer_drain() {
 }
 
 #[test]
-fn p17_a_gateway_that_started_alone_shares_nothing_during_a_slow_comparison() {
+fn p13_a_gateway_that_started_alone_shares_nothing_during_a_slow_comparison() {
     let mut net = after_state_loss(&["a", "current"]);
     net.place(SURVIVOR, [7, 8, 9]);
     let node = restart(&mut net, true);
@@ -127,7 +127,7 @@ fn p17_a_gateway_that_started_alone_shares_nothing_during_a_slow_comparison() {
 }
 
 #[test]
-fn p17_saved_labels_survive_unless_the_mesh_knows_better() {
+fn p13_saved_labels_survive_unless_the_mesh_knows_better() {
     let mut net = after_state_loss(&["a", "current"]);
     let names = ["relabelled", "unchanged", "rebooted", "added"];
     for name in names {

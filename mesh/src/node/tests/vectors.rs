@@ -1,4 +1,4 @@
-//! Hazards of the bound on vectors (P14).
+//! Hazards of the bound on vectors (P10).
 
 use super::*;
 
@@ -40,7 +40,7 @@ fn restart(net: &mut Net, peers: &[usize], old: usize) -> usize {
 
 /// Hazard: ops of a live gateway below the watermark are ignored, because its entry can no longer be stored.
 #[test]
-fn a_live_gateway_below_the_watermark_takes_a_new_replica_id_and_its_ops_count_p14() {
+fn a_live_gateway_below_the_watermark_takes_a_new_replica_id_and_its_ops_count_p10() {
     let mut net = mesh();
     let mut last = 2;
     for _ in 0..6 {
@@ -73,7 +73,7 @@ fn a_live_gateway_below_the_watermark_takes_a_new_replica_id_and_its_ops_count_p
 
 /// A gateway with a slow clock would draw a replica ID below the watermark again.
 #[test]
-fn a_replica_id_after_the_watermark_starts_above_it_whatever_the_clock_shows_p14() {
+fn a_replica_id_after_the_watermark_starts_above_it_whatever_the_clock_shows_p10() {
     let mut net = mesh();
     net.offsets_ms[0] = -200;
     let mut last = 2;
@@ -90,7 +90,7 @@ fn a_replica_id_after_the_watermark_starts_above_it_whatever_the_clock_shows_p14
 
 /// Hazard: two sides keep different replica IDs, fetch the missing entries from each other and cut them again, forever.
 #[test]
-fn sides_that_cut_different_replica_ids_agree_after_a_partition_and_exchange_nothing_more_p14() {
+fn sides_that_cut_different_replica_ids_agree_after_a_partition_and_exchange_nothing_more_p10() {
     let mut net = mesh();
     let d = net.add(config("d"), small());
     (0..3).for_each(|peer| net.link(peer, d));

@@ -1,4 +1,4 @@
-//! Hazards of worker records: late probes (P12), forced incarnations (R11), expiry of idle placements.
+//! Hazards of worker records: late probes (P8), forced incarnations (R11), expiry of idle placements.
 
 use covey_crdt::op::Op;
 
@@ -7,7 +7,7 @@ use crate::limits::EXPIRY_PERIOD;
 use crate::mesh_event::DropReason;
 
 #[test]
-fn a_probe_that_started_before_the_engine_changed_has_no_effect_p12() {
+fn a_probe_that_started_before_the_engine_changed_has_no_effect_p8() {
     let mut net = Net::mesh(&["a", "b"]);
     net.probe(0, "old");
     net.run(50);

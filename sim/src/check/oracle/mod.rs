@@ -7,8 +7,8 @@
 //! In some cases, the vector no longer determines the state:
 //!
 //! - an op was lost together with its writer (rule P6),
-//! - a replica ID was dropped to bound the vector's size (P14),
-//! - a cloned process kept writing under the same replica ID (P16), or
+//! - a replica ID was dropped to bound the vector's size (P10),
+//! - a cloned process kept writing under the same replica ID (P12), or
 //! - a removed worker's tombstone may have been dropped.
 //!
 //! The affected workers are *uncertain*, and the oracle only checks bounds for them: the state must reflect every op
@@ -228,7 +228,7 @@ impl Oracle {
         }
     }
 
-    /// Records that `node` dropped replica IDs from its version vector (P14). Its state still reflects their ops.
+    /// Records that `node` dropped replica IDs from its version vector (P10). Its state still reflects their ops.
     pub fn cut_vector(&mut self, node: &Node) {
         self.is_inexact = true;
 

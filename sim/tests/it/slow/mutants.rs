@@ -163,7 +163,7 @@ fn lost(world: &World) -> usize {
     clean.map(|pair| differing(pair[0], pair[1])).sum()
 }
 
-/// P13: a cloned gateway publishes while it is isolated, with op numbers that the original one uses, too. Vectors are
+/// P9: a cloned gateway publishes while it is isolated, with op numbers that the original one uses, too. Vectors are
 /// never equal under load, so only periodic sessions find the differences.
 #[test]
 fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
@@ -188,7 +188,7 @@ fn lost_ops_remain_lost_in_a_busy_mesh_without_periodic_repair() {
     assert!(under_load(Some("no-periodic-repair"), clone, 22, lost) > 5);
 }
 
-/// P16: of two processes with one replica ID, one takes a new replica ID.
+/// P12: of two processes with one replica ID, one takes a new replica ID.
 #[test]
 fn cloned_gateways_keep_one_replica_id_if_they_ignore_each_other() {
     let clone = |plan: &mut Plan| {
@@ -255,7 +255,7 @@ fn longest_feed_outage_ms(fault: Fault) -> u64 {
     longest_us / 1_000
 }
 
-/// Without P15 or R11, a feed still recovers after 2 s, when it counts as stuck. These rules avoid the outage until
+/// Without P11 or R11, a feed still recovers after 2 s, when it counts as stuck. These rules avoid the outage until
 /// then.
 fn assert_outage_only_with(name: &'static str, fault: Fault) {
     let sound_ms = longest_feed_outage_ms(fault);
@@ -266,7 +266,7 @@ fn assert_outage_only_with(name: &'static str, fault: Fault) {
     );
 }
 
-/// P15: an isolated gateway reads all feeds itself, in generations that lack the earlier blocks.
+/// P11: an isolated gateway reads all feeds itself, in generations that lack the earlier blocks.
 #[test]
 fn a_gateway_that_returns_interrupts_feeds_unless_their_publishers_overtake_it() {
     let isolation = Fault::Cut {
