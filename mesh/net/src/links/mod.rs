@@ -11,8 +11,8 @@
 //! The table runs on the driver loop. Everything else runs in tasks, which share a [`context`] and send events to the loop.
 
 pub(crate) mod context;
-mod dial;
-mod failure_detector;
+pub(crate) mod dial;
+pub(crate) mod failure_detector;
 mod handshake;
 pub(crate) mod link;
 pub(crate) mod link_table;
