@@ -29,8 +29,8 @@ pub struct Holder {
     pub cached_tokens: u64,
     /// The further tokens that the worker is about to compute, for requests in flight at any gateway.
     ///
-    /// Gateways announce only a few hashes near the end of each prompt. This number can therefore be too low, and is 0
-    /// if the prompts have only their first half in common.
+    /// Gateways announce only a few hashes near the end of each prompt. This number can therefore be too low. It
+    /// is 0 if only the first half of a long prompt in flight matches.
     pub pending_tokens: u64,
 }
 
