@@ -206,10 +206,7 @@ fn count_curve() {
     const WARM_UP_CALLS: usize = 5 * CALLS;
 
     let mut pool = Pool::new(32);
-    let mut changes = Vec::new();
-    pool.run_conversations((WARM_UP_CALLS + CALLS) as u64, |_, change| {
-        changes.push(change)
-    });
+    let mut changes = pool.run_conversations((WARM_UP_CALLS + CALLS) as u64);
 
     let mut measured = changes.split_off(WARM_UP_CALLS).into_iter();
     for change in changes {

@@ -1,9 +1,9 @@
-//! Benchmarks the *cache curve* estimator, which predicts a pool's cache hit rate at several cache sizes. Measures the
-//! estimator's time per update, and its memory.
+//! The workload for counting the instructions of the *cache curve* estimator, which predicts a pool's cache hit rate at
+//! several cache sizes.
 //!
 //! The estimator's input is *placements*, the records of which worker each prompt was routed to. A real mesh node
 //! processes each placement and emits a [`Change::Placement`] notification. Only the handling of that notification is
-//! timed here, because the write benchmarks cover the rest.
+//! counted here, because other cases cover the rest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,13 +15,10 @@ use covey_crdt::table::mix;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::output::Output;
-use covey_router::prediction::Curve;
 use covey_router::{Clock, Config, MeshHost, Router};
 
 use crate::gateway::{Gateway, wall};
 use crate::prompt::SHARED_BLOCKS;
-use crate::report::Report;
-use crate::timing::{median, timed};
 use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, Random};
 
 /// Cache capacity of each worker.
@@ -137,14 +134,11 @@ impl Pool {
         index.id(longest.iter().next()?).cloned()
     }
 
-    /// Simulates `turns` requests from randomly chosen users, and passes each notification to `on_placement`.
-    pub(crate) fn run_conversations(
-        &mut self,
-        turns: u64,
-        mut on_placement: impl FnMut(&mut MeshHost, Change),
-    ) {
+    /// Simulates `turns` requests from randomly chosen users, and returns their placement notifications.
+    pub(crate) fn run_conversations(&mut self, turns: u64) -> Vec<Change> {
         let mut random = Random(1);
         let mut turns_by_user = [0; USERS];
+        let mut notifications = Vec::new();
 
         for turn in 0..turns {
             let user = random.below(USERS);
@@ -154,16 +148,9 @@ impl Pool {
             let notification = self
                 .place(turn * TURN_INTERVAL_MS, &chain)
                 .expect("each turn should create a new placement");
-            on_placement(&mut self.host, notification);
+            notifications.push(notification);
         }
-    }
-
-    /// Returns the current estimate, or `None` if there were too few requests.
-    fn curve(&self) -> Option<Curve> {
-        let router = &self.gateway.router;
-        let fleet_snapshot = router.fleet_snapshot();
-        let pool = fleet_snapshot.models().pool(&self.gateway.keyspace.model)?;
-        pool.curve(router.clock().now())
+        notifications
     }
 }
 
@@ -184,29 +171,4 @@ fn next_prompt(user: usize, earlier_turns: usize) -> Vec<BlockHash> {
             BlockHash(mix(mix((seed << 32 | index) as u64)))
         })
         .collect()
-}
-
-/// Reports the estimator's time per placement and its memory use, for a small and a large pool.
-pub(crate) fn measure(report: &mut Report) {
-    for workers in [32, 2_000] {
-        let mut pool = Pool::new(workers);
-        let mut times = Vec::new();
-        pool.run_conversations(40_000, |host, change| {
-            times.push(timed(|| host.on(Output::Changed(change))));
-        });
-        let megabytes = pool
-            .curve()
-            .expect("the pool should have seen enough requests for a curve")
-            .memory_bytes as f64
-            / 1e6;
-
-        let prefix = format!("curve_{workers}_workers");
-        report.add(&format!("{prefix}_mean"), "ns", mean(&times), None);
-        report.add(&format!("{prefix}_median"), "ns", median(times), None);
-        report.add(&format!("{prefix}_memory"), "MB", megabytes, None);
-    }
-}
-
-fn mean(values: &[f64]) -> f64 {
-    values.iter().sum::<f64>() / values.len() as f64
 }
