@@ -29,8 +29,6 @@ use covey_router::{Clock, Config, Lease, MeshHost, Outcome, Router, WorkerSpec};
 
 use crate::gateway::worker_id;
 use crate::prompt::{BLOCK_TOKENS, Prompt, SHARED_BLOCKS};
-use crate::report::Report;
-use crate::timing::{compare, median, timed};
 use crate::workload::{LONG_BLOCKS, prompts};
 
 /// Size of each worker's cache in tokens.
@@ -143,41 +141,12 @@ impl Decisions {
         decisions
     }
 
-    /// Replaces the requests with new conversations of the same length. Only their system prompt is cached, which makes
-    /// the router sample the largest number of workers.
-    fn with_first_turns(mut self) -> Self {
-        let keyspace = keyspace(0);
-        self.requests = prompts(3, self.requests.len(), LONG_BLOCKS)
-            .iter()
-            .map(|prompt| Arc::new(Request::hashed(hash_prompt(&keyspace, prompt))))
-            .collect();
-        self
-    }
-
     /// Routes the request at `index`. The request counts as load until the lease is dropped.
     pub(crate) fn route(&self, index: usize) -> Lease {
         self.router
             .route(&self.requests[index])
             .expect("all workers should be eligible")
     }
-}
-
-/// Reports the decision time with 2,000 workers: in one pool, in 50 pools, and in one pool for uncached prompts.
-pub(crate) fn measure(report: &mut Report) {
-    const REQUESTS: usize = 2_000;
-
-    let mut fleets = [
-        Decisions::new(1, 2_000, REQUESTS),
-        Decisions::new(50, 40, REQUESTS),
-        Decisions::new(1, 2_000, REQUESTS).with_first_turns(),
-    ];
-    let times = compare(&mut fleets, |fleet| {
-        median((0..REQUESTS).map(|index| timed(|| fleet.route(index))))
-    });
-
-    report.add("decision_2000", "ns", times[0], None);
-    report.add("decision_2000_in_50", "ns", times[1], None);
-    report.add("decision_2000_first_turn", "ns", times[2], None);
 }
 
 /// Creates a router with one pool per keyspace. Its index updates are discarded, so routing never changes the index.
