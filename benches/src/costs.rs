@@ -14,7 +14,6 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use covey_crdt::change::Coverage;
-use covey_crdt::keyspace::Unit;
 use covey_mesh::host::Host;
 use covey_mesh::output::Output;
 
@@ -24,7 +23,7 @@ use crate::curve::Pool;
 use crate::decisions::Decisions;
 use crate::gateway::Gateway;
 use crate::peers::GatewayPair;
-use crate::prompt::{BLOCK_TOKENS, Prompt};
+use crate::prompt::Prompt;
 use crate::requests::Requests;
 use crate::subject::{Matches, Subject};
 use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, WORKERS, Workload, prompts};
@@ -223,7 +222,7 @@ fn count_curve() {
 
 /// Counts hashing, routing and finishing a 20,000-token request.
 fn count_requests(workload: &Workload) {
-    let requests = Requests::new(workload, Unit::Tokens, BLOCK_TOKENS);
+    let requests = Requests::new(workload);
     let tokens = workload.long[0].tokens(0..LONG_BLOCKS);
     count_each(|_| requests.serve(&tokens));
 }

@@ -47,11 +47,11 @@ pub(crate) fn worker_id(index: usize) -> WorkerId {
     WorkerId::new(&url, 0).expect("the worker ID should be valid")
 }
 
-/// Returns the benchmark model's keyspace (its hashing parameters) for blocks of `block_units` tokens or bytes.
-pub(crate) fn keyspace(unit: Unit, block_units: usize) -> Arc<Keyspace> {
+/// Returns the benchmark model's keyspace (its hashing parameters).
+fn keyspace() -> Arc<Keyspace> {
     let model = ModelName::new("bench").expect("the model name should be valid");
     Arc::new(
-        Keyspace::new(model, unit, block_units as u32, HashKey::ZERO.id())
+        Keyspace::new(model, Unit::Tokens, BLOCK_TOKENS as u32, HashKey::ZERO.id())
             .expect("the block size should be valid"),
     )
 }
@@ -131,7 +131,7 @@ impl Gateway {
             node: Node::new(config, replica_id, 1, now, wall(now_ms)),
             host: router.mesh_host(replica_id, None),
             router,
-            keyspace: keyspace(Unit::Tokens, BLOCK_TOKENS),
+            keyspace: keyspace(),
             now_ms,
             sent: Vec::new(),
             is_published: true,
