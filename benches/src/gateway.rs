@@ -194,8 +194,8 @@ impl Gateway {
         })
     }
 
-    /// Advances virtual time and runs any timers that are due. Returns the nanoseconds that they took.
-    pub(crate) fn wait(&mut self, ms: u64) -> f64 {
+    /// Advances virtual time and runs any timers that are due.
+    pub(crate) fn wait(&mut self, ms: u64) {
         self.now_ms += ms;
 
         let is_due = self
@@ -203,9 +203,7 @@ impl Gateway {
             .next_deadline()
             .is_some_and(|deadline| deadline <= MonoTime::from_ms(self.now_ms));
         if is_due {
-            self.handle(Input::Elapsed)
-        } else {
-            0.0
+            self.handle(Input::Elapsed);
         }
     }
 

@@ -35,10 +35,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A set of benchmarks that can be selected on the command line.
 type Group = fn(&mut Report, Option<Baseline>);
 
-const GROUPS: [(&str, Group); 5] = [
+const GROUPS: [(&str, Group); 4] = [
     ("lookups", lookups::measure),
     ("writes", writes::measure),
-    ("peers", |report, _| peers::measure(report)),
     ("memory", memory::measure),
     ("fleet", |report, _| memory::measure_fleet(report)),
 ];
