@@ -11,15 +11,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_crdt::chain::Tip;
 use covey_crdt::change::Coverage;
 use covey_crdt::hash::{BlockHash, HashKey};
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::lane::LaneId;
-use covey_crdt::op::{Op, Placement};
 use covey_crdt::stored::{Added, Generation, Removed, StoredKey, StoredLane, StoredOp};
-use covey_crdt::timestamp::{Hlc, Timestamp, WallMs};
+use covey_crdt::timestamp::WallMs;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Local, MonoTime};
 use covey_mesh::limits::MAINTENANCE_PERIOD;
@@ -64,8 +62,6 @@ pub struct Gateway {
     pub(crate) now_ms: u64,
     /// Outgoing frames, already wrapped as inputs for the peer.
     pub(crate) sent: Vec<Input>,
-    /// Whether all updates are visible to readers.
-    pub(crate) is_published: bool,
     coverage: Coverage,
     /// Applies the node's changes to the router's read index.
     host: MeshHost,
@@ -134,7 +130,6 @@ impl Gateway {
             keyspace: keyspace(),
             now_ms,
             sent: Vec::new(),
-            is_published: true,
             coverage: Coverage::Placed,
             incarnation: Incarnation::unknown()
                 .next(BootId::new("1764400000.5").expect("the boot ID should be valid")),
@@ -190,7 +185,7 @@ impl Gateway {
                 }
             }
 
-            self.is_published = self.host.publish().is_none();
+            self.host.publish();
         })
     }
 
@@ -229,23 +224,6 @@ impl Gateway {
         for (worker, prompt) in workload.assignments() {
             self.place(worker, &prompt.blocks);
         }
-    }
-
-    /// Builds, without applying it, an op that places `chain` on `worker` with a timestamp `after_ms` from now.
-    pub(crate) fn placement_op(&self, worker: usize, chain: &[BlockHash], after_ms: u64) -> Op {
-        let timestamp = Timestamp {
-            hlc: Hlc::new(WALL_MS + self.now_ms + after_ms, 0),
-            replica_id: self.node.replica_id(),
-        };
-
-        Op::Placement(Placement {
-            worker: self.workers[worker].id.clone(),
-            keyspace: Arc::clone(&self.keyspace),
-            incarnation: self.incarnation.clone(),
-            tip: Tip::from_chain(chain),
-            prompt_blocks: 0,
-            timestamp,
-        })
     }
 
     /// Sets a worker's capacity to its currently placed blocks plus `spare_blocks`. A negative value evicts that many

@@ -45,12 +45,6 @@ pub(crate) fn compare_many<S, const N: usize>(
     samples.iter().map(|rounds| medians(rounds)).collect()
 }
 
-/// Repeats a measurement that yields `N` metrics, and returns the median of each.
-pub(crate) fn median_of_rounds<const N: usize>(measure: impl FnMut() -> [f64; N]) -> [f64; N] {
-    let rounds: Vec<_> = std::iter::repeat_with(measure).take(ROUNDS).collect();
-    medians(&rounds)
-}
-
 fn medians<const N: usize>(rounds: &[[f64; N]]) -> [f64; N] {
     std::array::from_fn(|metric| median(rounds.iter().map(|round| round[metric])))
 }
