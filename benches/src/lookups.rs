@@ -176,7 +176,7 @@ fn time_calls(prompts: &[Prompt], look_up: impl Fn(&Prompt, &mut Matches)) -> Ve
 }
 
 /// Returns the median lookup time with warm CPU caches, in nanoseconds.
-pub(crate) fn time_warm(reader: &dyn Reader, prompts: &[Prompt]) -> f64 {
+fn time_warm(reader: &dyn Reader, prompts: &[Prompt]) -> f64 {
     median(time_calls(prompts, |prompt, matches| {
         reader.look_up(prompt, matches)
     }))

@@ -13,12 +13,10 @@ use covey_mesh::limits::{LOG_AGE_MAX, Sizes};
 use covey_mesh::time::millis;
 
 use crate::gateway::Gateway;
-use crate::lookups::time_warm;
 use crate::prompt::{Prompt, SHARED_BLOCKS};
 use crate::report::Report;
-use crate::subject::{Baseline, Matches, Subject};
-use crate::timing::{median, timed};
-use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, PAIRS, Random, WORKERS, Workload, prompt_seed};
+use crate::subject::{Baseline, Subject};
+use crate::workload::{EVENT_BLOCKS, LONG_BLOCKS, PAIRS, WORKERS, Workload, prompt_seed};
 use crate::writes::{FIRST_EVENT, SECOND_EVENT, engine_cache};
 
 /// Number of prompts that churn stores.
@@ -71,18 +69,13 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
     report.add("ingest_bytes_per_block", "bytes", results[0], None);
 }
 
-/// Reports total memory and lookup times for the large fleet, with default allocator settings.
+/// Reports total memory for the large fleet, with default allocator settings.
 pub(crate) fn measure_fleet(report: &mut Report) {
-    let rows = [
-        ("fleet_rss", "MB"),
-        ("fleet_lookup_warm", "ns"),
-        ("fleet_lookup_random", "ns"),
-    ];
-
-    for (case, suffix) in [("fleet-placed", ""), ("fleet-stored", "_events")] {
-        for ((name, unit), value) in rows.into_iter().zip(run_in_child(case, &[])) {
-            report.add(&format!("{name}{suffix}"), unit, value, None);
-        }
+    for (case, row) in [
+        ("fleet-placed", "fleet_rss"),
+        ("fleet-stored", "fleet_rss_events"),
+    ] {
+        report.add(row, "MB", run_in_child(case, &[])[0], None);
     }
 }
 
@@ -111,8 +104,8 @@ pub(crate) fn run(case: &str, baseline: Option<Baseline>) -> anyhow::Result<()> 
         }
         ("baseline", Some(baseline)) => event_bytes(&mut *(baseline.new)()),
         ("ingest", _) => vec![subscriber_bytes_per_block()],
-        ("fleet-placed", _) => fleet_results(Coverage::Placed),
-        ("fleet-stored", _) => fleet_results(Coverage::Stored),
+        ("fleet-placed", _) => vec![fleet_megabytes(Coverage::Placed)],
+        ("fleet-stored", _) => vec![fleet_megabytes(Coverage::Stored)],
         _ => anyhow::bail!("unknown case {case:?}"),
     };
 
@@ -257,30 +250,9 @@ fn churned_engine_cache(prompt_count: usize) -> EngineCache {
     cache
 }
 
-/// Returns the large fleet's resident set in MB, followed by the lookup times for repeated and for random prompts.
-fn fleet_results(coverage: Coverage) -> Vec<f64> {
-    let gateway = churned_fleet(coverage);
-    let megabytes = resident_bytes() / 1e6;
-
-    // Only the second set of prompts is still cached.
-    let mut random = Random(3);
-    let mut cached_prompts = std::iter::repeat_with(|| {
-        let worker = random.below(FLEET_WORKERS);
-        fleet_prompt(worker, FLEET_PROMPTS + random.below(FLEET_PROMPTS))
-    });
-    let repeated_prompts: Vec<Prompt> = cached_prompts.by_ref().take(200).collect();
-
-    let reader = gateway.reader();
-    let random_times = cached_prompts
-        .take(10_000)
-        .map(|prompt| timed(|| reader.look_up(&prompt, &mut Matches::new())));
-    let random_ns = median(random_times);
-    let warm_ns = time_warm(&*reader, &repeated_prompts);
-    vec![megabytes, warm_ns, random_ns]
-}
-
-/// Returns a gateway for the large fleet, after every worker has filled its cache and then replaced all its prompts.
-fn churned_fleet(coverage: Coverage) -> Gateway {
+/// Returns the resident set in MB, after every worker of the large fleet has filled its cache and then replaced all its
+/// prompts.
+fn fleet_megabytes(coverage: Coverage) -> f64 {
     const CHUNK_BLOCKS: usize = LONG_BLOCKS / 4;
 
     let mut gateway = Gateway::new(coverage, FLEET_WORKERS);
@@ -306,5 +278,5 @@ fn churned_fleet(coverage: Coverage) -> Gateway {
     }
 
     assert_eq!(gateway.pairs(), FLEET_WORKERS * FLEET_CACHE_BLOCKS);
-    gateway
+    resident_bytes() / 1e6
 }
