@@ -33,7 +33,7 @@ use self::subject::Baseline;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A set of benchmarks that can be selected on the command line.
-type Group = fn(&mut Report, Option<Baseline>);
+type Group = fn(&Report, Option<Baseline>);
 
 const GROUPS: [(&str, Group); 4] = [
     ("lookups", lookups::measure),
@@ -64,7 +64,7 @@ pub fn main(baseline: Option<Baseline>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs the selected groups, or all of them if the selection is empty, and saves the report.
+/// Runs the selected groups, or all of them if the selection is empty.
 fn run_groups(selected: &[&str], baseline: Option<Baseline>) -> anyhow::Result<()> {
     let names = GROUPS.map(|(name, _)| name);
     if let Some(unknown) = selected.iter().find(|name| !names.contains(name)) {
@@ -74,11 +74,11 @@ fn run_groups(selected: &[&str], baseline: Option<Baseline>) -> anyhow::Result<(
         );
     }
 
-    let mut report = Report::new(baseline.map(|baseline| baseline.name));
+    let report = Report::new(baseline.map(|baseline| baseline.name));
     for (name, measure) in GROUPS {
         if selected.is_empty() || selected.contains(&name) {
-            measure(&mut report, baseline);
+            measure(&report, baseline);
         }
     }
-    report.write()
+    Ok(())
 }

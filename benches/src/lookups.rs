@@ -38,7 +38,7 @@ const CONTENDED_ROUNDS: usize = 30;
 type Timer = fn(&dyn Reader, &[Prompt]) -> f64;
 
 /// Measures all lookup rows. A number in a row name is the prompt length in blocks.
-pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
+pub(crate) fn measure(report: &Report, baseline: Option<Baseline>) {
     let workload = Workload::new();
     let Workload { short, long, .. } = &workload;
     // Load the workload in three ways: as whole placements, as growing placements, and as KV events.
@@ -46,7 +46,7 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
     let with_grown_placements = Gateway::with_workload(&workload, Coverage::Placed, EVENT_BLOCKS);
     let mut events = Gateway::with_workload(&workload, Coverage::Stored, EVENT_BLOCKS);
     let mut baseline = baseline.map(|baseline| workload.load_baseline(baseline));
-    let mut rows = Rows {
+    let rows = Rows {
         report,
         baseline: baseline.as_ref().map(|index| index.reader()),
     };
@@ -121,13 +121,13 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
 
 /// Adds report rows that compare a gateway's lookups with the baseline's.
 struct Rows<'a> {
-    report: &'a mut Report,
+    report: &'a Report,
     baseline: Option<Box<dyn Reader>>,
 }
 
 impl Rows<'_> {
     /// Checks that both indexes agree on `prompts`, then times them.
-    fn add(&mut self, name: &str, gateway: &Gateway, prompts: &[Prompt], timer: Timer) {
+    fn add(&self, name: &str, gateway: &Gateway, prompts: &[Prompt], timer: Timer) {
         let covey = gateway.reader();
         let mut readers = vec![&*covey];
 

@@ -41,7 +41,7 @@ const EXACT_ALLOCATOR: [(&str, &str); 2] =
     [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
 
 /// Reports bytes per pair for placements and for KV events, each with and without replication logs.
-pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
+pub(crate) fn measure(report: &Report, baseline: Option<Baseline>) {
     let baseline_results = baseline
         .is_some()
         .then(|| run_in_child("baseline", &EXACT_ALLOCATOR));
@@ -70,7 +70,7 @@ pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
 }
 
 /// Reports total memory for the large fleet, with default allocator settings.
-pub(crate) fn measure_fleet(report: &mut Report) {
+pub(crate) fn measure_fleet(report: &Report) {
     for (case, row) in [
         ("fleet-placed", "fleet_rss"),
         ("fleet-stored", "fleet_rss_events"),

@@ -42,7 +42,7 @@ enum IndexKind {
 }
 
 /// Reports [`UPDATE_ROWS`] for placements and for KV events, each next to the baseline index.
-pub(crate) fn measure(report: &mut Report, baseline: Option<Baseline>) {
+pub(crate) fn measure(report: &Report, baseline: Option<Baseline>) {
     let workload = Workload::new();
     let new_prompts = prompts(3, 1_500, LAST_BLOCK.end);
 
