@@ -21,9 +21,6 @@ pub struct CacheArgs {
     /// Host memory for KV cache offloading, in tokens, shared by all attention groups. 0 disables offloading
     #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
     pub host_tokens: u64,
-    /// Load rate from host memory, in tokens per second [default: 4 × --prefill-tokens-per-s]
-    #[arg(long, value_name = "TOKENS", requires = "host_tokens", value_parser = clap::value_parser!(u64).range(1_000..))]
-    pub host_tokens_per_s: Option<u64>,
     /// Include token IDs in the KV events for offloaded full-attention blocks, like vLLM's self_describing_kv_events.
     /// By default, these events only contain hashes
     #[arg(long, requires = "host_tokens")]
@@ -32,9 +29,6 @@ pub struct CacheArgs {
     /// worker processes do not. 0 disables the store
     #[arg(long, value_name = "TOKENS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=1 << 32))]
     pub external_store_tokens: u64,
-    /// Load rate from the external KV store, in tokens per second [default: 4 × --prefill-tokens-per-s]
-    #[arg(long, value_name = "TOKENS", requires = "external_store_tokens", value_parser = clap::value_parser!(u64).range(1_000..))]
-    pub external_store_tokens_per_s: Option<u64>,
 }
 
 impl CacheArgs {
@@ -47,10 +41,8 @@ impl CacheArgs {
         Ok(EngineConfig {
             groups: self.groups.clone(),
             host_tokens: self.host_tokens,
-            host_tokens_per_s: self.host_tokens_per_s,
             has_self_describing_events: self.self_describing_events,
             external_store: ExternalStore::with_capacity(self.external_store_tokens, block_tokens),
-            external_store_tokens_per_s: self.external_store_tokens_per_s,
             ..EngineConfig::default()
         })
     }
