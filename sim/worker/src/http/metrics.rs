@@ -15,7 +15,7 @@ struct Metric {
     value: fn(&Stats) -> f64,
 }
 
-const METRICS: [Metric; 14] = [
+const METRICS: [Metric; 12] = [
     Metric {
         name: "vllm:num_requests_running",
         kind: "gauge",
@@ -65,12 +65,6 @@ const METRICS: [Metric; 14] = [
         value: |stats| stats.hit_tokens as f64,
     },
     Metric {
-        name: "vllm:external_prefix_cache_queries_total",
-        kind: "counter",
-        help: "Prompt tokens that were looked up in host memory or the external store.",
-        value: |stats| stats.external_queried_tokens as f64,
-    },
-    Metric {
         name: "vllm:external_prefix_cache_hits_total",
         kind: "counter",
         help: "Prompt tokens that were loaded from host memory or the external store.",
@@ -87,12 +81,6 @@ const METRICS: [Metric; 14] = [
         kind: "counter",
         help: "Completed requests.",
         value: |stats| stats.finished as f64,
-    },
-    Metric {
-        name: "covey_sim_prefilled_tokens_total",
-        kind: "counter",
-        help: "Prefilled tokens, including those of preempted requests.",
-        value: |stats| stats.prefilled_tokens as f64,
     },
     Metric {
         name: "covey_sim_requests_cancelled_total",
