@@ -31,17 +31,6 @@ pub struct KvArgs {
     pub kv_delay_ms: u32,
 }
 
-impl Default for KvArgs {
-    fn default() -> Self {
-        Self {
-            kv_events: None,
-            replay: None,
-            replay_steps: 10_000,
-            kv_delay_ms: 0,
-        }
-    }
-}
-
 /// Why the KV event sockets could not be bound. The operator has to choose another address.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
