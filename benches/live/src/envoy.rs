@@ -18,6 +18,7 @@ use covey_testbed::report::{Run, finish, table};
 use covey_testbed::setup::{Envoys, Setup};
 use covey_testbed::{Options, interruptible, up_to};
 
+const ENVOYS: usize = 2;
 /// The delay between the starts of the initial conversations.
 const RAMP: Duration = Duration::from_millis(100);
 /// Short requests.
@@ -38,9 +39,6 @@ pub(crate) struct EnvoyArgs {
     /// Path to the Envoy binary
     #[arg(long, value_name = "FILE")]
     envoy: PathBuf,
-    /// Number of Envoys
-    #[arg(long, default_value_t = 2, value_parser = up_to(16))]
-    envoys: usize,
     /// Number of short requests. They are sent once without a fault, and again while a picker is killed
     #[arg(long, default_value_t = 10_000, value_parser = up_to(1_000_000))]
     requests: usize,
@@ -60,8 +58,7 @@ pub(super) async fn run(args: &EnvoyArgs) -> Result<ExitCode> {
 
     let runs = interruptible(measure_all(args)).await?;
     let text = format!(
-        "\n{} Envoys, {} pickers, {} engines\n{}",
-        args.envoys,
+        "\n{ENVOYS} Envoys, {} pickers, {} engines\n{}",
         options.gateways,
         options.workers,
         table(&runs)
@@ -95,7 +92,7 @@ async fn measure_all(args: &EnvoyArgs) -> Result<[Run; 4]> {
     let via_envoy = Setup {
         envoys: Some(Envoys {
             program: &args.envoy,
-            count: args.envoys,
+            count: ENVOYS,
         }),
         ..direct
     };

@@ -4,7 +4,7 @@
 //! Only the traffic has a limit. The times are printed without one, because they rest on few samples and include the
 //! machine's scheduling delays.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -54,24 +54,6 @@ pub(crate) struct NetworkArgs {
     /// Number of gateways
     #[arg(long, default_value_t = 3, value_parser = up_to(64))]
     gateways: usize,
-    /// Directory that contains covey and covey-sim [default: this program's directory]
-    #[arg(long, value_name = "DIR")]
-    programs: Option<PathBuf>,
-}
-
-impl NetworkArgs {
-    fn program(&self, name: &str) -> Result<PathBuf> {
-        let path = match &self.programs {
-            Some(directory) => directory.join(name),
-            None => next_to_this_program(name)?,
-        };
-        ensure!(
-            path.is_file(),
-            "{} is missing; build it or set --programs",
-            path.display()
-        );
-        Ok(path)
-    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -210,7 +192,7 @@ pub(super) async fn run(args: &NetworkArgs) -> Result<ExitCode> {
 
 /// Simulates a case. The partition has a separate run, so that it does not affect the other figures.
 fn simulate(args: &NetworkArgs, case: Case) -> Result<Figures> {
-    let simulator = args.program("covey-sim")?;
+    let simulator = next_to_this_program("covey-sim")?;
     let steady_s = WARMUP_S + MEASURED_S;
     let steady = run_scenario(&simulator, &case.scenario(args.gateways, steady_s))?;
 
@@ -295,7 +277,7 @@ async fn start_fleet(args: &NetworkArgs) -> Result<Fleet> {
         decode_step_ms: DECODE_STEP_MS,
         seed: 1,
         json: false,
-        covey: Some(args.program("covey")?),
+        covey: None,
         routers: None,
     };
     let setup = Setup {

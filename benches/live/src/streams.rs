@@ -26,6 +26,7 @@ use super::streaming_chat::Chat;
 const WORKERS: usize = 8;
 /// How many streams may be waiting for their first token at the same time.
 const CONCURRENT_OPENS_MAX: usize = 32;
+const PROMPT_BYTES: usize = 2_000;
 const OUTPUT_TOKENS: usize = 500;
 const TOKEN_CPU_KEY: &str = "token_cpu_us";
 
@@ -39,9 +40,6 @@ pub(crate) struct StreamsArgs {
     /// Tokens per second in each stream
     #[arg(long, default_value_t = 10, value_parser = up_to(100))]
     tokens_per_s: usize,
-    /// Size of each prompt
-    #[arg(long, default_value_t = 2_000, value_parser = up_to(1_000_000))]
-    prompt_bytes: usize,
     /// How often to measure each program. The report shows each median
     #[arg(long, default_value_t = 5, value_parser = up_to(100))]
     runs: usize,
@@ -167,7 +165,7 @@ async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> R
     // Warm up first, so that paging in the gateway's code is not counted as stream memory.
     let warm_up = Chat {
         number: 0,
-        prompt_bytes: args.prompt_bytes,
+        prompt_bytes: PROMPT_BYTES,
         output_tokens: 2,
     };
     let response = warm_up
@@ -187,7 +185,7 @@ async fn measure(args: &StreamsArgs, name: &'static str, gateway: &Gateway) -> R
     let requests = stream::iter(1..=args.streams).map(|number| {
         let chat = Chat {
             number,
-            prompt_bytes: args.prompt_bytes,
+            prompt_bytes: PROMPT_BYTES,
             output_tokens: OUTPUT_TOKENS,
         };
         chat.send(&http, gateway.listen)

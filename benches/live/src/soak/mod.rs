@@ -8,7 +8,7 @@ mod churn;
 mod usage;
 
 use std::cell::RefCell;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -87,9 +87,6 @@ pub(crate) struct SoakArgs {
     /// Total requests per second across all gateways
     #[arg(long, default_value_t = 40, value_parser = up_to(10_000))]
     rate: usize,
-    /// Binary that runs the simulated engines [default: `covey-sim` next to this program]
-    #[arg(long, value_name = "FILE")]
-    engine: Option<PathBuf>,
     #[command(flatten, next_help_heading = "Fleet")]
     options: Options,
 }
@@ -164,9 +161,8 @@ async fn soak(args: &SoakArgs, totals: &RefCell<Totals>) -> Result<Vec<Usage>> {
         ..Setup::new(&args.options, Method::Covey)
     };
     let covey_sim = next_to_this_program("covey-sim")?;
-    let engine_program = args.engine.as_ref().unwrap_or(&covey_sim);
     let client = Client::new()?;
-    let mut churn = Churn::start(&setup, engine_program, &client).await?;
+    let mut churn = Churn::start(&setup, &covey_sim, &client).await?;
 
     let targets = churn.fleet.targets.clone();
     let process = churn.fleet.gateways[MEASURED_GATEWAY]
