@@ -12,7 +12,7 @@ use clap::Args;
 use covey_simulator::compare::{CheckResults, Comparison, MeshResults, compare};
 use covey_simulator::scenario::Plan;
 use covey_simulator::scenario::file::{Scenario, describe_verdicts};
-use covey_simulator::scenario::presets::{Preset, SCENARIOS, SMALL, find};
+use covey_simulator::scenario::presets::{Preset, SCENARIOS, find};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
@@ -26,9 +26,6 @@ pub struct ScenariosArgs {
     /// Run only these scenarios, comma-separated [default: all at full size]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<String>,
-    /// Run all scenarios at a reduced size
-    #[arg(long, conflicts_with = "only")]
-    small: bool,
     /// Print the results as JSON
     #[arg(long)]
     json: bool,
@@ -87,11 +84,10 @@ pub fn scenarios(args: &ScenariosArgs) -> Result<ExitCode> {
     Ok(exit_code(passed))
 }
 
-/// Returns the scenarios selected by `--only` or `--small`, or all full-size scenarios by default.
+/// Returns the scenarios selected by `--only`, or all full-size scenarios by default.
 fn select_presets(args: &ScenariosArgs) -> Result<Vec<&'static Preset>> {
     if args.only.is_empty() {
-        let presets = if args.small { SMALL } else { SCENARIOS };
-        return Ok(presets.iter().collect());
+        return Ok(SCENARIOS.iter().collect());
     }
     args.only.iter().map(|name| Ok(find(name)?)).collect()
 }
