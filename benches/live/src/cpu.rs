@@ -62,7 +62,7 @@ pub(crate) struct CpuArgs {
         long,
         value_delimiter = ',',
         value_enum,
-        default_value = "short,streamed,chat,messages,responses"
+        default_value = "short,streamed,chat"
     )]
     kinds: Vec<Kind>,
     /// How often to measure everything. The report shows each median
@@ -87,10 +87,6 @@ enum Kind {
     Streamed,
     /// Conversations of 50 and 400 kB in the Chat Completions API
     Chat,
-    /// The same conversations in the Messages API
-    Messages,
-    /// The same conversations in the Responses API
-    Responses,
 }
 
 /// The results of all methods for one kind of request.
@@ -114,7 +110,7 @@ pub(super) fn runtime() -> Builder {
     Builder::new_current_thread()
 }
 
-/// Measures short chats and then long conversations in each API, and prints the results.
+/// Measures short chats and then long conversations, and prints the results.
 ///
 /// # Errors
 /// If a process cannot start.
@@ -172,7 +168,7 @@ fn median(mut runs: Vec<Run>) -> Run {
     median
 }
 
-/// Measures every installed method with short chats, and then with each conversation size in each API.
+/// Measures every installed method with short chats, and then with each conversation size.
 async fn measure_all(args: &CpuArgs, methods: &[Method]) -> Result<Vec<Section>> {
     let seed = args.options.seed;
     let pacing = Pacing::Closed {
@@ -209,30 +205,21 @@ async fn measure_all(args: &CpuArgs, methods: &[Method]) -> Result<Vec<Section>>
         });
     }
 
-    for (kilobytes, divisor) in CONVERSATIONS {
-        for (kind, api) in [
-            (Kind::Chat, Api::Chat),
-            (Kind::Messages, Api::Messages),
-            (Kind::Responses, Api::Responses),
-        ] {
-            if !args.kinds.contains(&kind) {
-                continue;
-            }
-
+    if args.kinds.contains(&Kind::Chat) {
+        for (kilobytes, divisor) in CONVERSATIONS {
             let conversations: Vec<_> = (0..args.clients as u64)
-                .map(|index| AgentRequests::new(api, MODEL, kilobytes * 1_000, seed, index))
+                .map(|index| AgentRequests::new(MODEL, kilobytes * 1_000, seed, index))
                 .collect();
             let turns = args.requests.div_ceil(divisor * args.clients);
 
             let mut runs = Vec::new();
             for &method in methods {
                 runs.push(
-                    measure_conversations(&args.options, method, api, &conversations, turns)
-                        .await?,
+                    measure_conversations(&args.options, method, &conversations, turns).await?,
                 );
             }
             sections.push(Section {
-                title: format!("{kilobytes} kB at {}", api.path()),
+                title: format!("{kilobytes} kB at {}", Api::Chat.path()),
                 runs,
             });
         }
@@ -244,7 +231,6 @@ async fn measure_all(args: &CpuArgs, methods: &[Method]) -> Result<Vec<Section>>
 async fn measure_conversations(
     options: &Options,
     method: Method,
-    api: Api,
     conversations: &[AgentRequests],
     turns: usize,
 ) -> Result<Run> {
@@ -268,7 +254,7 @@ async fn measure_conversations(
         .iter()
         .enumerate()
         .map(|(index, conversation)| {
-            let url = format!("{}{}", urls[index % urls.len()], api.path());
+            let url = format!("{}{}", urls[index % urls.len()], Api::Chat.path());
             send_turns(&client, url, conversation.clone(), turns, &progress)
         });
     let start_s = fleet.cpu_s();
@@ -283,8 +269,8 @@ async fn measure_conversations(
         errors: Some(errors.len()),
         ..Run::default()
     };
-    // Some routers do not support every API. Their errors do not fail the benchmark, but their CPU time is left out,
-    // because rejecting a request is cheaper than serving it.
+    // Another router's errors do not fail the benchmark, but its CPU time is left out, because rejecting a request is
+    // cheaper than serving it.
     if errors.is_empty() {
         run.cpu_us = cpu_us;
     } else if method.runs_covey() {

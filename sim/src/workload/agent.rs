@@ -1,9 +1,8 @@
-//! Generates realistic coding agent request bodies for the Chat Completions, Messages and Responses APIs.
+//! Generates realistic coding agent request bodies for the Chat Completions API.
 //!
 //! The bodies include everything that makes real ones expensive to parse: tool schemas, many turns, and source code
 //! that needs JSON escaping.
 
-use covey_prompt::Api;
 use serde_json::{Value, json};
 
 use super::corpus::{FILES, SYSTEM_PROMPT};
@@ -28,14 +27,11 @@ pub struct AgentRequests {
 impl AgentRequests {
     /// Creates conversation number `index`, whose request bodies are about `bytes` long. Conversations with the same
     /// seed declare the same tools.
-    ///
-    /// # Panics
-    /// Panics if `api` does not support conversations.
     #[must_use]
-    pub fn new(api: Api, model: &str, bytes: usize, seed: u64, index: u64) -> Self {
+    pub fn new(model: &str, bytes: usize, seed: u64, index: u64) -> Self {
         let mut random = Random::new(seed, "tools");
         let tools: Value = (0..TOOLS)
-            .map(|tool| tool_definition(api, tool, &mut random))
+            .map(|tool| tool_definition(tool, &mut random))
             .collect();
 
         // Start with a task, and add tool calls until the conversation is long enough.
@@ -47,7 +43,7 @@ impl AgentRequests {
         let mut messages = vec![json!({"role": "user", "content": task})];
         let mut size = tools.to_string().len() + SYSTEM_PROMPT.len();
         while size < bytes {
-            let exchange = tool_exchange(api, messages.len(), &mut random);
+            let exchange = tool_exchange(messages.len(), &mut random);
             size += exchange
                 .iter()
                 .map(|item| item.to_string().len())
@@ -57,16 +53,8 @@ impl AgentRequests {
         messages.push(json!({"role": "user", "content": QUESTION}));
 
         // Claude Code and Codex put the tools after the conversation, so use the same key order.
-        let body = if api == Api::Messages {
-            let system = json!([{"type": "text", "text": SYSTEM_PROMPT, "cache_control": {"type": "ephemeral"}}]);
-            json!({"model": model, "messages": messages, "system": system, "tools": tools, "max_tokens": 100})
-        } else if api == Api::Responses {
-            json!({"model": model, "instructions": SYSTEM_PROMPT, "input": messages, "tools": tools})
-        } else {
-            assert_eq!(api, Api::Chat, "the API should support conversations");
-            messages.insert(0, json!({"role": "system", "content": SYSTEM_PROMPT}));
-            json!({"model": model, "messages": messages, "tools": tools})
-        };
+        messages.insert(0, json!({"role": "system", "content": SYSTEM_PROMPT}));
+        let body = json!({"model": model, "messages": messages, "tools": tools});
 
         // Serialize once, so that each request only has to splice in its question.
         let body = body.to_string();
@@ -103,8 +91,8 @@ fn excerpt(random: &mut Random, bytes: usize) -> &'static str {
     &text[start..text.floor_char_boundary(start + bytes)]
 }
 
-/// Generates a tool definition with four string arguments, in the API's format.
-fn tool_definition(api: Api, index: usize, random: &mut Random) -> Value {
+/// Generates a tool definition with four string arguments.
+fn tool_definition(index: usize, random: &mut Random) -> Value {
     let mut properties = serde_json::Map::new();
     for argument in 0..4 {
         let property = json!({"type": "string", "description": excerpt(random, 80)});
@@ -114,17 +102,11 @@ fn tool_definition(api: Api, index: usize, random: &mut Random) -> Value {
     let name = format!("tool_{index}");
     let description = excerpt(random, 600);
 
-    if api == Api::Messages {
-        json!({"name": name, "description": description, "input_schema": schema})
-    } else if api == Api::Responses {
-        json!({"type": "function", "name": name, "description": description, "parameters": schema})
-    } else {
-        json!({"type": "function", "function": {"name": name, "description": description, "parameters": schema}})
-    }
+    json!({"type": "function", "function": {"name": name, "description": description, "parameters": schema}})
 }
 
-/// Generates an assistant message with a tool call, followed by the tool's result, in the API's format.
-fn tool_exchange(api: Api, index: usize, random: &mut Random) -> Vec<Value> {
+/// Generates an assistant message with a tool call, followed by the tool's result.
+fn tool_exchange(index: usize, random: &mut Random) -> Vec<Value> {
     let id = format!("call_{index:024}");
     let name = "tool_1";
     let text = excerpt(random, 150);
@@ -132,25 +114,11 @@ fn tool_exchange(api: Api, index: usize, random: &mut Random) -> Vec<Value> {
     let result_bytes = random.between(100, 6_000) as usize;
     let result = excerpt(random, result_bytes);
 
-    if api == Api::Messages {
-        let call = json!({"type": "tool_use", "id": id, "name": name, "input": input});
-        vec![
-            json!({"role": "assistant", "content": [{"type": "text", "text": text}, call]}),
-            json!({"role": "user", "content": [{"tool_use_id": id, "type": "tool_result", "content": result}]}),
-        ]
-    } else if api == Api::Responses {
-        vec![
-            json!({"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": text}]}),
-            json!({"type": "function_call", "name": name, "arguments": input.to_string(), "call_id": id}),
-            json!({"type": "function_call_output", "call_id": id, "output": result}),
-        ]
-    } else {
-        let call = json!({"id": id, "type": "function", "function": {"name": name, "arguments": input.to_string()}});
-        vec![
-            json!({"role": "assistant", "content": text, "tool_calls": [call]}),
-            json!({"role": "tool", "tool_call_id": id, "content": result}),
-        ]
-    }
+    let call = json!({"id": id, "type": "function", "function": {"name": name, "arguments": input.to_string()}});
+    vec![
+        json!({"role": "assistant", "content": text, "tool_calls": [call]}),
+        json!({"role": "tool", "tool_call_id": id, "content": result}),
+    ]
 }
 
 #[cfg(test)]
@@ -159,12 +127,10 @@ mod tests {
 
     #[test]
     fn requests_are_valid_json_of_about_the_given_size() {
-        for api in [Api::Chat, Api::Messages, Api::Responses] {
-            let mut requests = AgentRequests::new(api, "m", 50_000, 1, 0);
-            let body = requests.next_body();
-            assert!((50_000..60_000).contains(&body.len()), "{}", body.len());
-            assert!(serde_json::from_str::<Value>(&body).is_ok());
-            assert_ne!(body, requests.next_body());
-        }
+        let mut requests = AgentRequests::new("m", 50_000, 1, 0);
+        let body = requests.next_body();
+        assert!((50_000..60_000).contains(&body.len()), "{}", body.len());
+        assert!(serde_json::from_str::<Value>(&body).is_ok());
+        assert_ne!(body, requests.next_body());
     }
 }
