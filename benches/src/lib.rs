@@ -33,15 +33,11 @@ use self::subject::Baseline;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A set of benchmarks that can be selected on the command line.
-type Group = fn(&mut Report, Option<Baseline>);
+type Group = fn(&Report, Option<Baseline>);
 
-const GROUPS: [(&str, Group); 8] = [
+const GROUPS: [(&str, Group); 4] = [
     ("lookups", lookups::measure),
     ("writes", writes::measure),
-    ("requests", |report, _| requests::measure(report)),
-    ("decisions", |report, _| decisions::measure(report)),
-    ("peers", |report, _| peers::measure(report)),
-    ("curve", |report, _| curve::measure(report)),
     ("memory", memory::measure),
     ("fleet", |report, _| memory::measure_fleet(report)),
 ];
@@ -68,7 +64,7 @@ pub fn main(baseline: Option<Baseline>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs the selected groups, or all of them if the selection is empty, and saves the report.
+/// Runs the selected groups, or all of them if the selection is empty.
 fn run_groups(selected: &[&str], baseline: Option<Baseline>) -> anyhow::Result<()> {
     let names = GROUPS.map(|(name, _)| name);
     if let Some(unknown) = selected.iter().find(|name| !names.contains(name)) {
@@ -78,11 +74,11 @@ fn run_groups(selected: &[&str], baseline: Option<Baseline>) -> anyhow::Result<(
         );
     }
 
-    let mut report = Report::new(baseline.map(|baseline| baseline.name));
+    let report = Report::new(baseline.map(|baseline| baseline.name));
     for (name, measure) in GROUPS {
         if selected.is_empty() || selected.contains(&name) {
-            measure(&mut report, baseline);
+            measure(&report, baseline);
         }
     }
-    report.write()
+    Ok(())
 }
