@@ -2,7 +2,7 @@
 // To update: COVEY_WRITE_GOLDEN=1 cargo test -p covey-status --lib reference::
 
 export const SCHEMA = "covey-mesh-snapshot";
-export const VERSION = 6;
+export const VERSION = 7;
 
 export type Change = {
   t_ms: number,
@@ -334,9 +334,6 @@ export type VerdictView = {
   why: string,
   since_ms: number,
   converged_ms: number | null,
-  worst_lag_ops: number | null,
-  worst_lag_ms: number | null,
-  eta_ms: number | null,
   seen: number,
   missing: number,
 };

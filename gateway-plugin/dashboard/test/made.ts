@@ -144,7 +144,7 @@ export function snapshot(
 ): MeshSnapshot {
   return {
     schema: 'covey-mesh-snapshot',
-    version: 6,
+    version: 7,
     seq,
     t_ms,
     source: { kind: more.kind ?? 'live', viewer: 'a', cluster: 'c', package_version: '0', seed: null },
@@ -159,9 +159,6 @@ export function snapshot(
       why: '',
       since_ms: 0,
       converged_ms: t_ms,
-      worst_lag_ops: 0,
-      worst_lag_ms: 0,
-      eta_ms: null,
       seen: gateways.length,
       missing: 0,
     },

@@ -98,7 +98,7 @@ describe('snapshots', () => {
   it('are refused with a reason', () => {
     expect(parseSnapshot('{')).toBe('not JSON');
     expect(parseSnapshot('{"schema":"x"}')).toContain('schema x');
-    expect(parseSnapshot(line.replace('"version":6', '"version":9'))).toContain('version 9');
+    expect(parseSnapshot(line.replace('"version":7', '"version":9'))).toContain('version 9');
     expect(parseSnapshot(line.replace('"faults":[],', ''))).toContain('missing');
   });
   it('of a recording have one line each, and only the last one may be incomplete', () => {

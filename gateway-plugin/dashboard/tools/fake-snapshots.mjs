@@ -212,9 +212,6 @@ export class FakeMesh {
       why,
       since_ms: this.start_ms + this.since,
       converged_ms: this.converged === null ? null : this.start_ms + this.converged,
-      worst_lag_ops: worst,
-      worst_lag_ms: worst === 0 ? 0 : cut ? this.t - 20_000 : 12,
-      eta_ms: word === 'converging' ? worst * 9 : null,
       seen: this.n - (cut ? 1 : 0),
       missing: cut ? 1 : 0,
     };
@@ -245,7 +242,7 @@ export class FakeMesh {
       faults.push({ kind: 'crash', gateways: ['gw-2'], text: 'crash: gw-2', since_ms: 55_000 });
     return {
       schema: 'covey-mesh-snapshot',
-      version: 6,
+      version: 7,
       seq: this.seq,
       t_ms,
       source: {

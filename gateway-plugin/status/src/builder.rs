@@ -4,9 +4,9 @@
 //! snapshot. Its local status is fresher than any report, so it takes precedence. A replica's *lag* is the number of
 //! ops (replicated updates) that it is missing, or how long it has been missing them.
 //!
-//! The builder remembers earlier snapshots to derive durations, trends and events. It never reads a clock.
+//! The builder remembers earlier snapshots to derive durations, rates and events. It never reads a clock.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::status::Status;
@@ -26,9 +26,6 @@ use super::{
     REPORT_MS_MAX, SCHEMA, Scope, ServingView, Source, VERSION, Verdict, VerdictView,
     WorkerResults, events, gateways, workers, zones,
 };
-
-/// The window over which the catch-up rate of a lagging replica is measured.
-const TREND_MS: u64 = 2_000;
 
 /// The data that a snapshot is built from.
 #[derive(Debug)]
@@ -63,8 +60,6 @@ pub struct SnapshotBuilder {
     worker_changes: events::WorkerChanges,
     /// When the replicas were last known to be in sync.
     converged_ms: Option<u64>,
-    /// Recent samples of the worst lag as `(t_ms, ops)`, oldest first.
-    lag_samples: VecDeque<(u64, u64)>,
 }
 
 impl SnapshotBuilder {
@@ -134,8 +129,7 @@ impl SnapshotBuilder {
             unread: &workers.unread,
             workers: input.workers,
         });
-        let lag = worst_lag(&gateways, &has_fresh_state, status);
-        let verdict = self.verdict_view(input.t_ms, lag, &links);
+        let verdict = self.verdict_view(input.t_ms, &links);
 
         let healths: Vec<HealthView> = gateways
             .iter()
@@ -225,7 +219,7 @@ impl SnapshotBuilder {
     }
 
     /// Returns the assessor's verdict on whether the replicas are in sync, with the numbers that support it.
-    fn verdict_view(&mut self, t_ms: u64, lag: Lag, links: &Links<'_>) -> VerdictView {
+    fn verdict_view(&mut self, t_ms: u64, links: &Links<'_>) -> VerdictView {
         let stable_verdict = &self.assessor.mesh.verdict;
         let verdict = stable_verdict.value;
         let unchanged_ms = self.assessor.now_ms - stable_verdict.changed_ms;
@@ -235,39 +229,14 @@ impl SnapshotBuilder {
             self.converged_ms = Some(t_ms);
         }
 
-        // The lag is sampled under every verdict, but the estimate is only shown while converging.
-        let eta_ms = lag.ops.and_then(|ops| self.estimate_catch_up_ms(t_ms, ops));
-        let is_converging = verdict == Verdict::Converging;
-
         VerdictView {
             state: verdict,
             reason: self.assessor.mesh.reason.clone(),
             since_ms: t_ms.saturating_sub(unchanged_ms),
             converged_ms: self.converged_ms,
-            worst_lag_ops: lag.ops,
-            worst_lag_ms: lag.ms,
-            eta_ms: if is_converging { eta_ms } else { None },
             seen: links.reachable_count() as u64,
             missing: links.unreachable().count() as u64,
         }
-    }
-
-    /// Records a lag sample, and extrapolates how long the lag will take to reach zero. Returns `None` if the lag is
-    /// not shrinking.
-    fn estimate_catch_up_ms(&mut self, t_ms: u64, lag_ops: u64) -> Option<u64> {
-        self.lag_samples.push_back((t_ms, lag_ops));
-        // Keep one sample from before the window as the baseline.
-        while let Some((second_ms, _)) = self.lag_samples.get(1)
-            && second_ms + TREND_MS <= t_ms
-        {
-            self.lag_samples.pop_front();
-        }
-
-        let (baseline_ms, baseline_ops) = *self.lag_samples.front()?;
-        if baseline_ops <= lag_ops || t_ms <= baseline_ms {
-            return None;
-        }
-        Some(lag_ops.saturating_mul(t_ms - baseline_ms) / (baseline_ops - lag_ops))
     }
 }
 
@@ -384,42 +353,6 @@ fn freshest_link(
     }
 
     rows[from].links.get(to).copied().flatten()
-}
-
-/// How far one replica is behind another. `None` means unknown.
-#[derive(Clone, Copy)]
-struct Lag {
-    ops: Option<u64>,
-    ms: Option<u64>,
-}
-
-/// Returns the highest lag between any two gateways. The two maxima may come from different pairs.
-fn worst_lag(rows: &[GatewayView], has_fresh_state: &[bool], viewer: Option<&Status>) -> Lag {
-    // A lone gateway cannot lag. In a larger mesh, the lag is unknown until some link reports it.
-    let initial_lag = if rows.len() == 1 { Some(0) } else { None };
-    let mut worst = Lag {
-        ops: initial_lag,
-        ms: initial_lag,
-    };
-
-    for (row, &is_fresh) in rows.iter().zip(has_fresh_state) {
-        if !is_fresh {
-            continue;
-        }
-        for link in row.links.iter().flatten() {
-            worst.ops = worst.ops.max(link.lag_ops);
-            worst.ms = worst.ms.max(link.lag_ms);
-        }
-    }
-
-    // The viewer also knows first-hand how far each peer is behind it.
-    for peer in viewer.into_iter().flat_map(|status| &status.peers) {
-        if peer.linked && !peer.left {
-            worst.ops = worst.ops.max(peer.their_lag_ops);
-            worst.ms = worst.ms.max(peer.their_lag_ms);
-        }
-    }
-    worst
 }
 
 #[cfg(test)]

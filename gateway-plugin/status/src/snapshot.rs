@@ -29,7 +29,7 @@ use crate::zones::ZoneView;
 /// The schema name that every snapshot carries.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// The schema version. Increase it when a field is renamed, removed or changes meaning, but not when one is added.
-pub const VERSION: u32 = 6;
+pub const VERSION: u32 = 7;
 /// Maximum number of workers listed in a snapshot.
 pub const WORKERS_MAX: usize = 64;
 /// Maximum age of a usable report. Gateways send one every second.
@@ -122,12 +122,6 @@ pub struct VerdictView {
     pub since_ms: u64,
     /// When the replicas were last known to be in sync, if ever.
     pub converged_ms: Option<u64>,
-    /// The most ops that any gateway is missing from any other, if known.
-    pub worst_lag_ops: Option<u64>,
-    /// The longest time that any gateway has been missing ops.
-    pub worst_lag_ms: Option<u64>,
-    /// The estimated time to catch up. `None` unless the mesh is converging and the lag is shrinking.
-    pub eta_ms: Option<u64>,
     /// How many gateways this one reaches directly or indirectly, including itself. In the simulator's global view, the
     /// size of the largest connected group.
     pub seen: u64,

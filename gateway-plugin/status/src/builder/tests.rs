@@ -161,14 +161,7 @@ fn a_gateway_and_the_simulator_have_equal_snapshots_of_a_quiet_mesh() {
             "in natural order"
         );
         assert!(snapshot.gateways.iter().all(|row| row.group == Some(0)));
-        assert_eq!(
-            (
-                snapshot.verdict.seen,
-                snapshot.verdict.missing,
-                snapshot.verdict.worst_lag_ops
-            ),
-            (3, 0, Some(0))
-        );
+        assert_eq!((snapshot.verdict.seen, snapshot.verdict.missing), (3, 0));
         let worker = &snapshot.workers[0];
         assert!(!worker.differs && worker.coverage.iter().flatten().count() == 3);
     }
@@ -247,26 +240,23 @@ fn equal_ops_with_another_digest_are_diverged_and_the_worker_is_marked() {
 }
 
 #[test]
-fn only_a_decreasing_lag_has_an_estimated_end() {
+fn a_lagging_peer_is_the_reason_for_converging() {
     let (view, mut status, none) = (mesh(), status(), BTreeMap::new());
+    status.vector = "another".to_owned();
+    status.digest = Some("e".repeat(32));
+    status.peers[0].their_lag_ms = Some(2_000);
+
     let mut builder = SnapshotBuilder::default();
     let mut behind = |t_ms, ops| {
-        status.vector = "another".to_owned();
-        status.digest = Some("e".repeat(32));
         status.peers[0].their_lag_ops = Some(ops);
-        status.peers[0].their_lag_ms = Some(2_000);
         builder
             .snapshot(input(t_ms, &view, Some(&status), &none))
             .verdict
     };
-    assert_eq!(behind(0, 900).eta_ms, None);
+    behind(0, 900);
     let later = behind(1_000, 600);
-    assert_eq!(
-        (later.state.name(), later.worst_lag_ops, later.eta_ms),
-        ("converging", Some(600), Some(2_000))
-    );
+    assert_eq!(later.state.name(), "converging");
     assert_eq!(later.reason, "gw-10 is missing 600 updates");
-    assert_eq!(behind(2_000, 950).eta_ms, None);
 }
 
 #[test]
