@@ -225,14 +225,7 @@ export type RecoveryView = {
 };
 
 export type RepairView = {
-  applied_ops: number,
-  duplicate_ops: number,
-  pulled_logs: number,
-  started: number,
-  done: number,
   aborted: number,
-  deferred: number,
-  segments: number,
   segments_new: number,
   mismatches: number,
 };
@@ -276,13 +269,7 @@ export type RoutingView = {
   prompt_tokens: number,
   predicted_tokens: number,
   cached_tokens: number,
-  in_flight: number,
   outcomes: { [key in string]: number },
-};
-
-export type Sent = {
-  frames: number,
-  bytes: number,
 };
 
 export type Serving = "served" | "waiting" | "slow" | "failing" | "outage" | "unknown";
@@ -317,9 +304,8 @@ export type TenantView = {
 };
 
 export type TrafficView = {
-  push: Sent,
-  control: Sent,
-  repair: Sent,
+  sent_bytes: number,
+  repair_bytes: number,
 };
 
 export type UnstablePrefix = {

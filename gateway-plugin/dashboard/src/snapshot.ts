@@ -52,7 +52,6 @@ export interface Info {
 const sameType = (names: string[], check: Check): Record<string, Check> =>
   Object.fromEntries(names.map((name) => [name, check]));
 
-const SENT = fields({ frames: nonNegative, bytes: nonNegative });
 const LINK_ROW = tuple(
   boolean,
   nullable(nonNegative),
@@ -89,30 +88,12 @@ const GATEWAY = fields({
       repairing: boolean,
     }),
   ),
-  traffic: nullable(fields({ push: SENT, control: SENT, repair: SENT })),
-  repair: nullable(
-    fields(
-      sameType(
-        [
-          'applied_ops',
-          'duplicate_ops',
-          'pulled_logs',
-          'started',
-          'done',
-          'aborted',
-          'deferred',
-          'segments',
-          'segments_new',
-          'mismatches',
-        ],
-        nonNegative,
-      ),
-    ),
-  ),
+  traffic: nullable(fields(sameType(['sent_bytes', 'repair_bytes'], nonNegative))),
+  repair: nullable(fields(sameType(['aborted', 'segments_new', 'mismatches'], nonNegative))),
   propagation: nullable(list(nonNegative)),
   routing: nullable(
     fields({
-      ...sameType(['measured', 'prompt_tokens', 'predicted_tokens', 'cached_tokens', 'in_flight'], nonNegative),
+      ...sameType(['measured', 'prompt_tokens', 'predicted_tokens', 'cached_tokens'], nonNegative),
       outcomes: record(nonNegative),
     }),
   ),

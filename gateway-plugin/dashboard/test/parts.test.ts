@@ -113,13 +113,12 @@ describe('snapshots', () => {
       1000,
       [
         gateway('a', {
-          traffic: { push: { frames: 1, bytes: 1 }, control: { frames: 1, bytes: 1 }, repair: { frames: 1, bytes: 1 } },
+          traffic: { sent_bytes: 3, repair_bytes: 1 },
           routing: {
             measured: 1,
             prompt_tokens: 1,
             predicted_tokens: 1,
             cached_tokens: 1,
-            in_flight: 0,
             outcomes: { hit: 1 },
           },
           propagation: [1, 2],
@@ -152,8 +151,8 @@ describe('snapshots', () => {
       ['gateways.0.links.1.2', 'many', 'gateways[0].links[1][2] is not a finite number'],
       ['gateways.0.group', 0.5, 'gateways[0].group is not a whole number'],
       ['gateways.0.age_ms', -1, 'gateways[0].age_ms is not a finite number from 0'],
-      ['gateways.0.traffic', {}, 'gateways[0].traffic.push is missing'],
-      ['gateways.0.traffic.push.bytes', 'INFINITE', 'gateways[0].traffic.push.bytes is not a finite number'],
+      ['gateways.0.traffic', {}, 'gateways[0].traffic.sent_bytes is missing'],
+      ['gateways.0.traffic.sent_bytes', 'INFINITE', 'gateways[0].traffic.sent_bytes is not a finite number'],
       ['gateways.0.propagation.1', null, 'gateways[0].propagation[1] is not a finite number'],
       ['gateways.0.routing.outcomes', [], 'gateways[0].routing.outcomes is not an object'],
       ['gateways.0.routing.outcomes.hit', '1', 'gateways[0].routing.outcomes.hit is not a finite number'],

@@ -17,7 +17,6 @@ export function random(seed) {
 
 const BOUNDS = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384, 32768];
 const hex = (next, digits) => Array.from({ length: digits }, () => Math.floor(next() * 16).toString(16)).join('');
-const sent = () => ({ frames: 0, bytes: 0 });
 
 /** A simulated mesh. */
 export class FakeMesh {
@@ -63,19 +62,8 @@ export class FakeMesh {
       replica_id: hex(this.next, 32),
       known: Array(this.n ?? 0).fill(0),
       last_seen: 0,
-      traffic: { push: sent(), control: sent(), repair: sent() },
-      repair: {
-        applied_ops: 0,
-        duplicate_ops: 0,
-        pulled_logs: 0,
-        started: 0,
-        done: 0,
-        aborted: 0,
-        deferred: 0,
-        segments: 0,
-        segments_new: 0,
-        mismatches: 0,
-      },
+      traffic: { sent_bytes: 0, repair_bytes: 0 },
+      repair: { aborted: 0, segments_new: 0, mismatches: 0 },
       propagation: Array(BOUNDS.length + 1).fill(0),
       phase: 'clean',
       down: false,
@@ -84,7 +72,6 @@ export class FakeMesh {
         prompt_tokens: 0,
         predicted_tokens: 0,
         cached_tokens: 0,
-        in_flight: 0,
         outcomes: { hit: 0, miss: 0, none: 0, too_short: 0 },
       },
     };
@@ -112,8 +99,6 @@ export class FakeMesh {
     }
     if (passes(58) && this.n > 1) {
       this.pieces[1].phase = 'clean';
-      this.pieces[1].repair.started += 1;
-      this.pieces[1].repair.done += 1;
       this.say(second.name, 'phase', 'info', 'clean');
     }
     this.ops(ms);
@@ -145,17 +130,9 @@ export class FakeMesh {
               ? 13
               : Math.min(BOUNDS.length, Math.floor(1 + 1.6 * this.next() + (this.next() < 0.03 ? 4 * this.next() : 0)))
           ] += 1;
-        to.repair.applied_ops += takes;
-        to.repair.duplicate_ops += this.next() < 0.2 ? 1 : 0;
-        if (late) {
-          to.repair.pulled_logs += 1;
-          from.traffic.repair.bytes += takes * 90;
-          from.traffic.repair.frames += 3;
-        }
-        from.traffic.push.bytes += takes * 110;
-        from.traffic.push.frames += Math.ceil(takes / 3);
-        from.traffic.control.bytes += Math.round(0.9 * ms);
-        from.traffic.control.frames += Math.round(ms / 250);
+        const repairBytes = late ? takes * 90 : 0;
+        from.traffic.repair_bytes += repairBytes;
+        from.traffic.sent_bytes += repairBytes + takes * 110 + Math.round(0.9 * ms);
       });
     });
   }
@@ -173,7 +150,6 @@ export class FakeMesh {
       routing.prompt_tokens += prompt;
       routing.predicted_tokens += Math.round(prompt * share);
       routing.cached_tokens += Math.round(prompt * (share - 0.03 * this.next()));
-      routing.in_flight = Math.floor(this.next() * 4);
       routing.outcomes[
         this.next() < 0.7 ? 'hit' : this.next() < 0.5 ? 'miss' : this.next() < 0.7 ? 'none' : 'too_short'
       ] += 1;

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use covey_mesh::class::Class;
 use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSummary};
 
-use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, Sent, TrafficView};
+use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, TrafficView};
 
 /// Maximum number of trailing digits that are sorted numerically. The limit keeps the number within a `u64`.
 const SUFFIX_DIGITS_MAX: usize = 15;
@@ -116,7 +117,6 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
         prompt_tokens: stats.prompt_tokens,
         predicted_tokens: stats.predicted_tokens,
         cached_tokens: stats.cached_tokens,
-        in_flight: stats.in_flight,
         outcomes: stats.outcomes.iter().cloned().collect(),
     });
 }
@@ -236,27 +236,15 @@ fn link_view(peer: &PeerSummary) -> LinkView {
 }
 
 fn traffic_view(counters: &Counters) -> TrafficView {
-    let [push, control, repair] = std::array::from_fn(|class| Sent {
-        frames: counters.frames[class],
-        bytes: counters.bytes[class],
-    });
     TrafficView {
-        push,
-        control,
-        repair,
+        sent_bytes: counters.bytes.iter().sum(),
+        repair_bytes: counters.bytes[Class::Repair as usize],
     }
 }
 
-fn repair_view(counters: &Counters) -> RepairView {
+const fn repair_view(counters: &Counters) -> RepairView {
     RepairView {
-        applied_ops: counters.applied(),
-        duplicate_ops: counters.duplicate_ops,
-        pulled_logs: counters.pulled_logs,
-        started: counters.repairs_started,
-        done: counters.repairs_done,
         aborted: counters.repairs_aborted,
-        deferred: counters.repairs_deferred,
-        segments: counters.segments,
         segments_new: counters.segments_new,
         mismatches: counters.mismatches,
     }

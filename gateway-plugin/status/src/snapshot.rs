@@ -259,48 +259,22 @@ impl From<LinkView> for LinkRow {
     }
 }
 
-/// The amount of traffic sent in one class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Sent {
-    /// The number of frames.
-    pub frames: u64,
-    /// The number of bytes.
-    pub bytes: u64,
-}
-
-/// The mesh traffic that a gateway sent, by class.
+/// The mesh traffic that a gateway sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct TrafficView {
-    /// New ops and load updates.
-    pub push: Sent,
-    /// Version vector exchanges, pulls and their replies, and reports.
-    pub control: Sent,
-    /// Repair (anti-entropy) sessions.
-    pub repair: Sent,
+    /// Bytes in all frames.
+    pub sent_bytes: u64,
+    /// Bytes in frames of the repair class: pulled ops, repair sessions and state transfers.
+    pub repair_bytes: u64,
 }
 
-/// A gateway's replication and repair (anti-entropy) counters.
+/// A gateway's repair (anti-entropy) counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct RepairView {
-    /// Ops received from peers and applied.
-    pub applied_ops: u64,
-    /// Ops received that had already been applied.
-    pub duplicate_ops: u64,
-    /// Logs requested because of a gap.
-    pub pulled_logs: u64,
-    /// Repair sessions started.
-    pub started: u64,
-    /// Repair sessions completed.
-    pub done: u64,
     /// Repair sessions aborted.
     pub aborted: u64,
-    /// Repair requests that a busy peer deferred.
-    pub deferred: u64,
-    /// State segments received in repair sessions.
-    pub segments: u64,
     /// Received segments that changed the replica.
     pub segments_new: u64,
     /// How often a peer had the same ops but a different digest. Anything above 0 indicates a bug.
@@ -319,8 +293,6 @@ pub struct RoutingView {
     pub predicted_tokens: u64,
     /// Prompt tokens that were reported as cached.
     pub cached_tokens: u64,
-    /// Requests in flight.
-    pub in_flight: u64,
     /// The number of routing decisions by outcome, for all requests.
     pub outcomes: BTreeMap<String, u64>,
 }

@@ -213,12 +213,6 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Returns how many ops from peers were applied.
-    #[must_use]
-    pub fn applied(&self) -> u64 {
-        self.delays.iter().sum()
-    }
-
     /// Returns whether all counters are small enough to sum without overflow.
     fn is_valid(&self) -> bool {
         let totals = [

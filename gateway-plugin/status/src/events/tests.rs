@@ -82,10 +82,8 @@ fn many_changes_at_once_are_bounded() {
 
 #[test]
 fn a_repair_session_is_an_event_only_if_it_changes_the_replica() {
-    let with = |phase, done, segments_new| {
+    let with = |phase, segments_new| {
         let repair = crate::RepairView {
-            started: done,
-            done,
             segments_new,
             ..Default::default()
         };
@@ -99,7 +97,7 @@ fn a_repair_session_is_an_event_only_if_it_changes_the_replica() {
             ..MeshSnapshot::default()
         }
     };
-    let before = with(Phase::Clean, 0, 0);
-    assert_eq!(between(&before, &with(Phase::Dirty, 1, 0)), []);
-    assert_eq!(between(&before, &with(Phase::Clean, 1, 7)).len(), 1);
+    let before = with(Phase::Clean, 0);
+    assert_eq!(between(&before, &with(Phase::Dirty, 0)), []);
+    assert_eq!(between(&before, &with(Phase::Clean, 7)).len(), 1);
 }

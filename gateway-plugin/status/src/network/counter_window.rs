@@ -40,8 +40,8 @@ impl CounterWindow {
             self.samples.push_back(Sample {
                 at_ms,
                 delays: row.propagation.as_deref()?.try_into().ok()?,
-                sent_bytes: traffic.push.bytes + traffic.control.bytes + traffic.repair.bytes,
-                repair_bytes: traffic.repair.bytes,
+                sent_bytes: traffic.sent_bytes,
+                repair_bytes: traffic.repair_bytes,
             });
         }
 

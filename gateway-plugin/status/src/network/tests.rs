@@ -68,7 +68,7 @@ fn a_link_outside_the_sample_keeps_its_measurements_until_they_are_old() {
 fn delays_and_traffic_cover_the_window_and_survive_a_restart() {
     // Each second has 98 ops that take 30 to 50 ms, and two beyond the last bucket.
     let count = |row: &mut GatewayView, seconds: u64| {
-        row.traffic.as_mut().expect("counters").push.bytes = 4_000 * seconds;
+        row.traffic.as_mut().expect("counters").sent_bytes = 4_000 * seconds;
         let delays = row.propagation.as_mut().expect("counters");
         delays[12] = 98 * seconds;
         delays[20] = 2 * seconds;

@@ -73,7 +73,8 @@ fn every_gateway_can_report_the_state_of_all_others() {
         .find(|peer| peer.name == "c")
         .expect("a peer of b");
     assert!(c.linked && c.lag_ops == Some(0) && c.last_seen_ms.is_some_and(|ms| ms < 300));
-    assert!(b.counters.applied() > 0 && b.counters.frames[Class::Control as usize] > 3);
+    assert!(b.counters.delays.iter().sum::<u64>() > 0);
+    assert!(b.counters.frames[Class::Control as usize] > 3);
 }
 
 #[test]
