@@ -97,16 +97,7 @@ async fn responses_contain_the_decision_only_if_the_operator_enables_it() {
             .is_ok()
     );
     assert!(!header(&response, "x-covey-reason").is_empty());
-    assert_eq!(
-        gateway
-            .running
-            .gateway()
-            .counters()
-            .lookup
-            .quantiles([0.5])
-            .0,
-        1
-    );
+    until_metric(&gateway, "covey_gateway_lookup_seconds_count", &[], 1.0).await;
     let process = Process::launch(covey(&[]), &settings("gateway", &[worker.url()])).await;
     let response = process.chat(&chat_body("hello", false)).await;
     assert!(!header(&response, "x-request-id").is_empty());
@@ -244,7 +235,6 @@ async fn health_and_metrics_are_served() {
         .await
         .expect("JSON");
     assert_eq!(report["cached_tokens"], 64);
-    assert_eq!(report["lookup_us"]["count"], 1);
     assert_eq!(report["config"]["mesh"], false);
     assert_eq!(report["workers"][0]["id"], "w0");
 }

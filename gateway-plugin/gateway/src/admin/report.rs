@@ -19,7 +19,6 @@ use super::{Assessment, Rollout};
 use crate::clock::unix_ms;
 use crate::gateway::Gateway;
 use crate::lifecycle::Readiness;
-use crate::telemetry::Latency;
 
 /// Configuration, without secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,8 +76,6 @@ pub struct MeshReport {
     pub in_flight: u64,
     /// Prompt tokens that workers reported as cached.
     pub cached_tokens: u64,
-    /// Microseconds for hashing, lookup and selection.
-    pub lookup_us: Quantiles,
     /// The delay between a peer creating an op and this gateway applying it, in milliseconds.
     pub propagation_ms: Quantiles,
     /// Round-trip times of the mesh connections in microseconds.
@@ -124,7 +121,6 @@ impl MeshReport {
                 .collect(),
             in_flight: counters.in_flight(),
             cached_tokens: counters.cached_tokens.get(),
-            lookup_us: latency_quantiles(&counters.lookup),
 
             propagation_ms: net.propagation_ms.quantiles(),
             quic_rtt_us: net.quic_rtt_us.quantiles(),
@@ -168,15 +164,5 @@ fn config(gateway: &Gateway) -> ConfigReport {
         block_bytes: config.mesh.block_bytes,
         key_id: format!("{:016x}", config.mesh.hash_key.id().0),
         models: config.models.iter().map(ToString::to_string).collect(),
-    }
-}
-
-fn latency_quantiles(latency: &Latency) -> Quantiles {
-    let (count, [p50, p99, max]) = latency.quantiles([0.5, 0.99, 1.0]);
-    Quantiles {
-        count,
-        p50,
-        p99,
-        max,
     }
 }

@@ -22,7 +22,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use strum::VariantArray as _;
 
 use super::attempt::Attempt;
-use super::metric_set::{CounterBy, Latency, metric_set};
+use super::metric_set::{CounterBy, metric_set};
 use super::summary::Summary;
 use crate::http::fault::Fault;
 
@@ -92,7 +92,7 @@ metric_set! {
         shadow_tokens: CounterBy = CounterBy::new("role", ["selected", "mesh"]),
         /// Routing decision latency, including hashing, index lookup and worker selection
         #[name = "covey_gateway_lookup_seconds"]
-        lookup: Latency = Latency::new(LOOKUP_BOUNDS),
+        lookup: Histogram = Histogram::new(LOOKUP_BOUNDS),
         /// Time spent tokenizing a request
         #[name = "covey_gateway_tokenize_seconds"]
         tokenize: Histogram = Histogram::new(TOKENIZE_BOUNDS),
@@ -245,8 +245,7 @@ impl Counters {
             self.shadow_tokens.inc_by("mesh", shadow.predicted_tokens);
         }
 
-        self.lookup
-            .record_us(covey_router::micros(decision.lookup_time));
+        self.lookup.observe(decision.lookup_time.as_secs_f64());
         if decision.role.generates() && decision.attempt > 1 {
             self.retries.inc();
         } else if decision.role.generates() && !decision.waited.is_zero() {

@@ -27,7 +27,7 @@ pub use decisions::{
     CandidateView, DecisionView, Decisions, IndexVersion, QueuedView, ResponseView, ShadowView,
     SourcesView,
 };
-pub use metric_set::{CounterBy, Latency};
+pub use metric_set::CounterBy;
 
 /// The `tracing` target for access log lines.
 pub const ACCESS_TARGET: &str = "covey::access";
