@@ -78,8 +78,6 @@ pub struct MeshReport {
     pub cached_tokens: u64,
     /// The delay between a peer creating an op and this gateway applying it, in milliseconds.
     pub propagation_ms: Quantiles,
-    /// Round-trip times of the mesh connections in microseconds.
-    pub quic_rtt_us: Quantiles,
     /// Nonzero mesh event counts, keyed by `kind` or `kind.reason`.
     pub mesh_events: BTreeMap<String, u64>,
 }
@@ -123,7 +121,6 @@ impl MeshReport {
             cached_tokens: counters.cached_tokens.get(),
 
             propagation_ms: net.propagation_ms.quantiles(),
-            quic_rtt_us: net.quic_rtt_us.quantiles(),
             mesh_events: mesh_events(gateway),
         }
     }

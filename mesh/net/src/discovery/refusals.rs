@@ -110,8 +110,6 @@ mod tests {
             replica_id: String::new(),
             address: address(1),
             rtt: Duration::ZERO,
-            packets_lost: 0,
-            congestion_window_bytes: 0,
             queued_bytes: 0,
             age,
         };

@@ -157,14 +157,11 @@ impl Link {
 
     /// Returns the link's statistics for metrics and status reports.
     pub(crate) fn snapshot(&self, now: MonoTime) -> LinkSnapshot {
-        let path = self.connection.stats().path;
         LinkSnapshot {
             name: self.peer.name.to_string(),
             replica_id: self.peer.replica_id.to_string(),
             address: self.remote(),
-            rtt: path.rtt,
-            packets_lost: path.lost_packets,
-            congestion_window_bytes: path.cwnd,
+            rtt: self.connection.rtt(),
             queued_bytes: Class::ALL
                 .iter()
                 .map(|class| self.queues.get(*class).bytes() as u64)

@@ -322,13 +322,7 @@ impl LinkTable {
             }
         }
 
-        let snapshots: Vec<LinkSnapshot> =
-            self.links.values().map(|link| link.snapshot(now)).collect();
-        for snapshot in &snapshots {
-            let rtt_us = snapshot.rtt.as_micros() as u64;
-            self.context.counters().quic_rtt_us.record(rtt_us);
-        }
-        snapshots
+        self.links.values().map(|link| link.snapshot(now)).collect()
     }
 
     /// Measures the link to each peer.

@@ -253,7 +253,6 @@ impl Streams {
                 None => stream.insert(self.open(class).await?),
             };
 
-            counters.frames_out.add(class, batch.frames.len() as u64);
             counters.bytes_out.add(
                 class,
                 batch.frames.iter().map(|frame| frame.len() as u64).sum(),

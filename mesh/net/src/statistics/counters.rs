@@ -15,8 +15,6 @@ use crate::statistics::link_failure::LinkFailure;
 /// The driver's live counters, which survive restarts of the mesh thread.
 #[derive(Debug, Default)]
 pub struct NetCounters {
-    /// Frames sent.
-    pub frames_out: ClassCounter,
     /// Bytes of frames sent, without length prefixes.
     pub bytes_out: ClassCounter,
     /// Frames received.
@@ -49,8 +47,6 @@ pub struct NetCounters {
     pub membership_restarts: Counter,
     /// Membership messages sent.
     pub membership_messages_out: Counter,
-    /// Bytes of membership messages sent.
-    pub membership_bytes_out: Counter,
     /// Membership messages received and accepted.
     pub membership_messages_in: Counter,
     /// Membership messages rejected before the membership service received them.
@@ -59,8 +55,6 @@ pub struct NetCounters {
     pub members_live: Counter,
     /// Milliseconds from when a peer created an op until this gateway applied it.
     pub propagation_ms: Recorder,
-    /// Round trip times of the connections in microseconds, sampled four times per second.
-    pub quic_rtt_us: Recorder,
 }
 /// An atomic counter or gauge.
 #[derive(Debug, Default)]

@@ -14,10 +14,6 @@ pub struct LinkSnapshot {
     pub address: SocketAddr,
     /// Smoothed round trip time.
     pub rtt: Duration,
-    /// Packets lost since the connection was established.
-    pub packets_lost: u64,
-    /// Congestion window in bytes.
-    pub congestion_window_bytes: u64,
     /// Bytes in the send queues.
     pub queued_bytes: u64,
     /// Time since the connection was established.

@@ -256,10 +256,8 @@ fn ops_take_the_delay_of_their_link_and_the_histograms_show_it() {
             (60..70).contains(&counters.propagation_ms.quantiles().p50),
             "{counters:?}"
         );
-        assert!(
-            (120_000..130_000).contains(&counters.quic_rtt_us.quantiles().p50),
-            "{counters:?}"
-        );
+        let rtt = world.process(1).mesh.links()[0].rtt;
+        assert!((ms(120)..ms(130)).contains(&rtt), "{rtt:?}");
     });
 }
 
@@ -522,8 +520,8 @@ fn a_stalled_loop_blocks_its_peers_and_no_op_is_lost() {
         world.until("whole", SOON, World::has_converged).await;
         let counters = world.process(0).mesh.counters();
         eprintln!(
-            "dropped {:?}, sent {:?}",
-            counters.frames_dropped, counters.frames_out
+            "dropped {:?}, sent bytes {:?}",
+            counters.frames_dropped, counters.bytes_out
         );
         assert!(world.place(0, 5));
         let took = world

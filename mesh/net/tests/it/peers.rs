@@ -25,8 +25,8 @@ fn three_gateways_with_one_seed_are_all_linked() {
             .iter()
             .all(|g| g.mesh.counters().members_live.get() == 2)
     });
-    let rtt = a.mesh.counters().quic_rtt_us.quantiles();
-    assert!(rtt.count > 0 && rtt.p50 > 0);
+    let links = a.mesh.links();
+    assert!(!links.is_empty() && links.iter().all(|link| !link.rtt.is_zero()));
 }
 
 #[test]

@@ -216,7 +216,6 @@ async fn send_messages(
                 send.write_all(&length_prefix(message)).await?;
                 send.write_all(message).await?;
                 counters.membership_messages_out.add(1);
-                counters.membership_bytes_out.add(bytes as u64);
             }
             changed = chitchat.changed() => {
                 changed.map_err(|_| FrameError::ConnectionLost)?;
