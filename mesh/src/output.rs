@@ -16,7 +16,8 @@ use crate::subscriber::Role;
 ///
 /// The host must close all links and call [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id). The node
 /// keeps its replica, except after [`Self::ClockStepped`] and [`Self::SavedStateOutdated`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum NewReplicaId {
     /// The gateway adopted another side's mesh time, which is earlier than the timestamps in its replica (R8).
     ClockStepped,
@@ -35,13 +36,7 @@ impl NewReplicaId {
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::ClockStepped => "clock_stepped",
-            Self::Restored => "restored",
-            Self::Cloned => "cloned",
-            Self::BelowWatermark => "below_watermark",
-            Self::SavedStateOutdated => "saved_state_outdated",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 }
 

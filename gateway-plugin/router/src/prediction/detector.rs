@@ -28,8 +28,22 @@ const DISTINCT_MIN: usize = 6;
 const ESTIMATE_ERROR_TOKENS: u64 = 128;
 
 /// The reason why predicted and reported cache hits differ.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::VariantNames,
+    strum::VariantArray,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Mismatch {
     /// The worker computes different token IDs, because its tokenizer, chat template or template options differ.
     Tokenization,
@@ -48,29 +62,10 @@ pub enum Mismatch {
 }
 
 impl Mismatch {
-    /// All causes.
-    pub const ALL: [Self; 7] = [
-        Self::Tokenization,
-        Self::BlockSize,
-        Self::SaltOrAdapter,
-        Self::Events,
-        Self::Unreported,
-        Self::NotCached,
-        Self::Unknown,
-    ];
-
     /// Returns the name used in logs and metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Tokenization => "tokenization",
-            Self::BlockSize => "block_size",
-            Self::SaltOrAdapter => "salt_or_adapter",
-            Self::Events => "events",
-            Self::Unreported => "unreported",
-            Self::NotCached => "not_cached",
-            Self::Unknown => "unknown",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 
     /// Returns advice for the operator.

@@ -110,7 +110,9 @@ impl FailureCounter {
 
 impl fmt::Debug for FailureCounter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = LinkFailure::ALL.map(|reason| (reason, self.get(reason)));
+        let counts = LinkFailure::ALL
+            .iter()
+            .map(|&reason| (reason, self.get(reason)));
         f.debug_map().entries(counts).finish()
     }
 }
@@ -182,7 +184,7 @@ mod tests {
         for (i, class) in Class::ALL.into_iter().enumerate() {
             counters.frames_in.add(class, i as u64 + 1);
         }
-        for (i, reason) in LinkFailure::ALL.into_iter().enumerate() {
+        for (i, &reason) in LinkFailure::ALL.iter().enumerate() {
             assert_eq!(reason as usize, i, "ALL is in declaration order");
             counters.dials_failed.add(reason);
         }

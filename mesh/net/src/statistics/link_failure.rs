@@ -1,7 +1,19 @@
 //! [`LinkFailure`]: the reasons by which failed connections are counted, logged and retried.
 
 /// Why a connection attempt failed or a link closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::VariantNames,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum LinkFailure {
     /// The name does not resolve.
     Resolve,
@@ -31,37 +43,11 @@ pub enum LinkFailure {
 
 impl LinkFailure {
     /// All reasons.
-    pub const ALL: [Self; 12] = [
-        Self::Resolve,
-        Self::Unreachable,
-        Self::TimedOut,
-        Self::Secret,
-        Self::Mismatch,
-        Self::OwnAddress,
-        Self::Duplicate,
-        Self::Closed,
-        Self::Protocol,
-        Self::Overloaded,
-        Self::ReplicaIdTaken,
-        Self::AddressReused,
-    ];
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Resolve => "resolve",
-            Self::Unreachable => "unreachable",
-            Self::TimedOut => "timed_out",
-            Self::Secret => "secret",
-            Self::Mismatch => "mismatch",
-            Self::OwnAddress => "own_address",
-            Self::Duplicate => "duplicate",
-            Self::Closed => "closed",
-            Self::Protocol => "protocol",
-            Self::Overloaded => "overloaded",
-            Self::ReplicaIdTaken => "replica_id_taken",
-            Self::AddressReused => "address_reused",
-        }
+        <Self as strum::VariantNames>::VARIANTS[self as usize]
     }
 }

@@ -55,11 +55,14 @@ fn connections(page: &mut Page<'_>, net: &NetCounters) -> Result<(), Error> {
         "covey_mesh_dials_failed",
         "Failed connection attempts, by reason",
         "reason",
-        LinkFailure::ALL.map(|reason| (reason.name(), net.dials_failed.get(reason))),
+        LinkFailure::ALL
+            .iter()
+            .map(|&reason| (reason.name(), net.dials_failed.get(reason))),
     )?;
 
-    let refused =
-        LinkFailure::ALL.map(|reason| (reason.name(), net.handshakes_refused.get(reason)));
+    let refused = LinkFailure::ALL
+        .iter()
+        .map(|&reason| (reason.name(), net.handshakes_refused.get(reason)));
     page.counters(
         "covey_mesh_handshakes_refused",
         "Failed incoming handshakes, by reason",

@@ -60,7 +60,7 @@ fn write_mismatches(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
     }
 
     let gauges = diagnoses.iter().flat_map(|(worker, diagnosed)| {
-        Mismatch::ALL.map(|mismatch| {
+        Mismatch::VARIANTS.iter().map(|&mismatch| {
             (
                 worker.as_str(),
                 mismatch.name(),
