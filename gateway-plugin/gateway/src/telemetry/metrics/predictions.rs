@@ -32,18 +32,6 @@ pub(super) fn write(page: &mut Page<'_>, router: &Router) -> Result<(), Error> {
             .map(|rule| (rule.name(), router.unknown_rule_requests(*rule))),
     )?;
 
-    let pending = router.pending_prompts();
-    page.gauge(
-        "covey_gateway_pending_prompts",
-        "In-flight prompts that this gateway announces until their placements arrive",
-        pending.current as f64,
-    )?;
-    page.counter(
-        "covey_gateway_dropped_pending_prompts",
-        "Pending prompts dropped at the per-tenant or per-worker limit",
-        pending.dropped,
-    )?;
-
     write_curves(page, router)?;
     write_self_checks(page, &router.fleet_snapshot())?;
     write_mismatches(page, router)
