@@ -186,7 +186,6 @@ impl Components<'_> {
     /// Fills in how far this node is behind `peer`, and how far the peer says it is behind this node.
     fn add_replication_lag(&self, now: MonoTime, peer: ReplicaId, status: &mut PeerStatus) {
         let mut lag_ops = 0;
-        let mut lag_feeds = 0;
         let mut lag = Duration::ZERO;
 
         // The peer has a claim for each gateway log and KV event feed in which it reported being ahead of us.
@@ -197,12 +196,10 @@ impl Components<'_> {
             lag = behind_for.max(lag);
         }
         for (_, _, behind_for) in self.logs.feeds.claims_by(now, peer) {
-            lag_feeds += 1;
             lag = behind_for.max(lag);
         }
 
         status.lag_ops = Some(lag_ops);
-        status.lag_feeds = Some(lag_feeds);
         status.lag_ms = Some(millis(lag));
 
         if let Some(row) = self.peer_view_of_local(peer) {

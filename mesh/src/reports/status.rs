@@ -96,9 +96,6 @@ pub struct PeerStatus {
     pub vector: Option<String>,
     /// How many ops this node is behind the peer.
     pub lag_ops: Option<u64>,
-    /// Number of feeds in which this node is behind the peer.
-    #[serde(default)]
-    pub lag_feeds: Option<u64>,
     /// How long this node has been behind the peer, in milliseconds, or 0 if it is not behind.
     pub lag_ms: Option<u64>,
     /// How many ops the peer is behind this node, according to its last summary.
