@@ -75,7 +75,6 @@ export type GatewayView = {
   vector: string | null,
   group: number | null,
   clock_ahead_ms: number | null,
-  replica: ReplicaView | null,
   traffic: TrafficView | null,
   repair: RepairView | null,
   propagation: Array<number> | null,
@@ -228,17 +227,6 @@ export type RepairView = {
   aborted: number,
   segments_new: number,
   mismatches: number,
-};
-
-export type ReplicaView = {
-  blocks: number,
-  holders: number,
-  log_bytes: number,
-  ops_applied: number,
-  ops_held: number,
-  repairing: boolean,
-  replica_ids: number,
-  workers: number,
 };
 
 export type ResultsView = {

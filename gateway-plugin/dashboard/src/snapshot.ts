@@ -82,12 +82,6 @@ const GATEWAY = fields({
   vector: nullable(text),
   group: nullable(safeInteger),
   clock_ahead_ms: nullable(anyNumber),
-  replica: nullable(
-    fields({
-      ...sameType(['ops_applied', 'ops_held', 'replica_ids', 'workers', 'holders', 'blocks', 'log_bytes'], nonNegative),
-      repairing: boolean,
-    }),
-  ),
   traffic: nullable(fields(sameType(['sent_bytes', 'repair_bytes'], nonNegative))),
   repair: nullable(fields(sameType(['aborted', 'segments_new', 'mismatches'], nonNegative))),
   propagation: nullable(list(nonNegative)),

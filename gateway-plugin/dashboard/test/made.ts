@@ -27,7 +27,6 @@ export function gateway(name: string, overrides: Partial<GatewayView> = {}): Gat
     vector: null,
     group: 0,
     clock_ahead_ms: null,
-    replica: null,
     traffic: null,
     repair: null,
     propagation: null,

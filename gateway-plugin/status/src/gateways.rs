@@ -12,7 +12,7 @@ use covey_mesh::class::Class;
 use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSummary};
 
-use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, TrafficView};
+use super::{GatewayView, LinkView, RepairView, RoutingView, TrafficView};
 
 /// Maximum number of trailing digits that are sorted numerically. The limit keeps the number within a `u64`.
 const SUFFIX_DIGITS_MAX: usize = 15;
@@ -107,7 +107,6 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
     row.digest.clone_from(&summary.digest);
     row.vector = Some(format!("{:016x}", summary.vector));
     row.clock_ahead_ms = summary.clock_ahead_ms;
-    row.replica = Some(summary.replica);
 
     row.traffic = Some(traffic_view(&summary.counters));
     row.repair = Some(repair_view(&summary.counters));
@@ -159,16 +158,6 @@ fn apply_viewer_status(row: &mut GatewayView, status: &Status) {
     row.digest.clone_from(&status.digest);
     row.vector = Some(status.vector.clone());
     row.clock_ahead_ms = status.clock_ahead_ms;
-    row.replica = Some(ReplicaView {
-        ops_applied: status.ops_applied,
-        ops_held: status.ops_held,
-        replica_ids: status.replica_ids,
-        workers: status.workers,
-        holders: status.holders,
-        blocks: status.blocks,
-        log_bytes: status.log_bytes,
-        repairing: status.repairing,
-    });
 }
 
 /// Fills in the link matrix, so that `rows[a].links[b]` is what gateway `a` knows about its link to gateway `b`.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use ts_rs::{Config, TS, TypeVisitor};
 
 use crate::snapshot::{CoverageRow, LinkRow};
-use crate::{FoundWorkers, MeshSnapshot, ReplicaView, SCHEMA, VERSION};
+use crate::{FoundWorkers, MeshSnapshot, SCHEMA, VERSION};
 
 const PATH: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -95,7 +95,6 @@ fn typescript() -> String {
             "Phase",
             union(&[Phase::Joining, Phase::Clean, Phase::Dirty]),
         ),
-        ("ReplicaView", flat_struct::<ReplicaView>()),
         ("Slo", flat_struct::<Slo>()),
     ];
     let mut definitions = Definitions {

@@ -11,8 +11,6 @@
 use std::collections::BTreeMap;
 
 /// A replica's size counters.
-pub use covey_mesh::summary::ReplicaCounts as ReplicaView;
-
 use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 use covey_mesh::subscriber::FeedHealth;
 use serde::{Deserialize, Serialize};
@@ -163,9 +161,6 @@ pub struct GatewayView {
     pub group: Option<u32>,
     /// The wall clock's offset from the median of all gateways.
     pub clock_ahead_ms: Option<i64>,
-    /// The replica's size.
-    #[cfg_attr(test, ts(type = "ReplicaView | null"))]
-    pub replica: Option<ReplicaView>,
     /// The mesh traffic sent under the current replica ID.
     pub traffic: Option<TrafficView>,
     /// The replication counters for the current replica ID.

@@ -71,7 +71,6 @@ impl Components<'_> {
             vector: format!("{:016x}", self.logs.vector.hash()),
             clock_ahead_ms: self.clock_ahead_ms(),
             workers: counts.workers,
-            holders: counts.holders,
             blocks: counts.blocks,
             ops_applied: counts.ops_applied,
             ops_held: counts.ops_held,

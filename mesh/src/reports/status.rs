@@ -31,8 +31,6 @@ pub struct Status {
     pub clock_ahead_ms: Option<i64>,
     /// Number of workers, excluding removed ones.
     pub workers: u64,
-    /// Holders with placed coverage.
-    pub holders: u64,
     /// Blocks of placed coverage, summed over holders.
     pub blocks: u64,
     /// Ops applied under this replica ID, over all logs.

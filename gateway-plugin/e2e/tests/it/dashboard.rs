@@ -31,18 +31,14 @@ async fn a_snapshot_contains_the_reports_of_other_gateways() {
     }
     let is_complete = |snapshot: &MeshSnapshot| {
         snapshot.verdict.state == Verdict::Converged
-            && snapshot.gateways.iter().all(|row| {
-                row.group == Some(0)
-                    && row.digest == snapshot.gateways[0].digest
-                    && row
-                        .replica
-                        .as_ref()
-                        .is_some_and(|replica| replica.blocks > 0)
-            })
             && snapshot
-                .workers
-                .first()
-                .is_some_and(|worker| worker.coverage.iter().flatten().count() == 2)
+                .gateways
+                .iter()
+                .all(|row| row.group == Some(0) && row.digest == snapshot.gateways[0].digest)
+            && snapshot.workers.first().is_some_and(|worker| {
+                let copies = worker.coverage.iter().flatten();
+                copies.filter(|copy| copy.blocks > 0).count() == 2
+            })
             && snapshot.gateways[0]
                 .routing
                 .as_ref()
