@@ -21,9 +21,10 @@ const NAMED_TOKENS: [&str; 7] = [
 ];
 
 /// An error while loading a tokenizer. The operator has to fix the configured path or the files.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum LoadTokenizer {
     /// A file cannot be read.
+    #[error("cannot read {path}: {error}; use the path of a tokenizer.json or of its directory")]
     Read {
         /// The file's path.
         path: PathBuf,
@@ -31,6 +32,7 @@ pub enum LoadTokenizer {
         error: io::Error,
     },
     /// A file is too large.
+    #[error("{path} is {bytes} bytes long; the maximum is {FILE_BYTES_MAX}")]
     TooLarge {
         /// The file's path.
         path: PathBuf,
@@ -38,6 +40,7 @@ pub enum LoadTokenizer {
         bytes: u64,
     },
     /// A file has invalid contents.
+    #[error("{path} is not a valid tokenizer file: {reason}")]
     Malformed {
         /// The file's path.
         path: PathBuf,
@@ -45,34 +48,6 @@ pub enum LoadTokenizer {
         reason: String,
     },
 }
-
-impl fmt::Display for LoadTokenizer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read { path, error } => write!(
-                f,
-                "cannot read {}: {error}; use the path of a tokenizer.json or of its directory",
-                path.display()
-            ),
-            Self::TooLarge { path, bytes } => {
-                write!(
-                    f,
-                    "{} is {bytes} bytes long; the maximum is {FILE_BYTES_MAX}",
-                    path.display()
-                )
-            }
-            Self::Malformed { path, reason } => {
-                write!(
-                    f,
-                    "{} is not a valid tokenizer file: {reason}",
-                    path.display()
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for LoadTokenizer {}
 
 /// The contents of a model's tokenizer files.
 #[derive(Clone, Debug, Default)]
