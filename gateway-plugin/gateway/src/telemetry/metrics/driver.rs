@@ -5,7 +5,7 @@
 use std::fmt::Error;
 
 use covey_mesh::class::Class;
-use covey_mesh_net::{NetCounters, SavedState};
+use covey_mesh_net::{LinkFailure, NetCounters, SavedState};
 
 use crate::telemetry::page::Page;
 

@@ -12,7 +12,7 @@ use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh_net::LinkSnapshot;
 use covey_status::SILENT_MS_MAX;
 
-use crate::telemetry::page::{Page, flag, seconds};
+use crate::telemetry::page::{Page, flag};
 
 /// The peer data for one scrape.
 struct Peers<'a> {
