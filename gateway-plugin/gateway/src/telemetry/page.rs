@@ -268,11 +268,6 @@ pub(super) fn flag(set: bool) -> f64 {
     f64::from(u8::from(set))
 }
 
-/// Converts microseconds to seconds.
-pub(super) fn seconds(us: u64) -> f64 {
-    us as f64 / 1e6
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
