@@ -2,7 +2,7 @@
 // To update: COVEY_WRITE_GOLDEN=1 cargo test -p covey-status --lib reference::
 
 export const SCHEMA = "covey-mesh-snapshot";
-export const VERSION = 6;
+export const VERSION = 7;
 
 export type Change = {
   t_ms: number,
@@ -75,7 +75,6 @@ export type GatewayView = {
   vector: string | null,
   group: number | null,
   clock_ahead_ms: number | null,
-  replica: ReplicaView | null,
   traffic: TrafficView | null,
   repair: RepairView | null,
   propagation: Array<number> | null,
@@ -225,27 +224,9 @@ export type RecoveryView = {
 };
 
 export type RepairView = {
-  applied_ops: number,
-  duplicate_ops: number,
-  pulled_logs: number,
-  started: number,
-  done: number,
   aborted: number,
-  deferred: number,
-  segments: number,
   segments_new: number,
   mismatches: number,
-};
-
-export type ReplicaView = {
-  blocks: number,
-  holders: number,
-  log_bytes: number,
-  ops_applied: number,
-  ops_held: number,
-  repairing: boolean,
-  replica_ids: number,
-  workers: number,
 };
 
 export type ResultsView = {
@@ -276,13 +257,7 @@ export type RoutingView = {
   prompt_tokens: number,
   predicted_tokens: number,
   cached_tokens: number,
-  in_flight: number,
   outcomes: { [key in string]: number },
-};
-
-export type Sent = {
-  frames: number,
-  bytes: number,
 };
 
 export type Serving = "served" | "waiting" | "slow" | "failing" | "outage" | "unknown";
@@ -317,9 +292,8 @@ export type TenantView = {
 };
 
 export type TrafficView = {
-  push: Sent,
-  control: Sent,
-  repair: Sent,
+  sent_bytes: number,
+  repair_bytes: number,
 };
 
 export type UnstablePrefix = {
@@ -334,9 +308,6 @@ export type VerdictView = {
   why: string,
   since_ms: number,
   converged_ms: number | null,
-  worst_lag_ops: number | null,
-  worst_lag_ms: number | null,
-  eta_ms: number | null,
   seen: number,
   missing: number,
 };

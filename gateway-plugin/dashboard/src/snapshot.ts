@@ -52,7 +52,6 @@ export interface Info {
 const sameType = (names: string[], check: Check): Record<string, Check> =>
   Object.fromEntries(names.map((name) => [name, check]));
 
-const SENT = fields({ frames: nonNegative, bytes: nonNegative });
 const LINK_ROW = tuple(
   boolean,
   nullable(nonNegative),
@@ -83,36 +82,12 @@ const GATEWAY = fields({
   vector: nullable(text),
   group: nullable(safeInteger),
   clock_ahead_ms: nullable(anyNumber),
-  replica: nullable(
-    fields({
-      ...sameType(['ops_applied', 'ops_held', 'replica_ids', 'workers', 'holders', 'blocks', 'log_bytes'], nonNegative),
-      repairing: boolean,
-    }),
-  ),
-  traffic: nullable(fields({ push: SENT, control: SENT, repair: SENT })),
-  repair: nullable(
-    fields(
-      sameType(
-        [
-          'applied_ops',
-          'duplicate_ops',
-          'pulled_logs',
-          'started',
-          'done',
-          'aborted',
-          'deferred',
-          'segments',
-          'segments_new',
-          'mismatches',
-        ],
-        nonNegative,
-      ),
-    ),
-  ),
+  traffic: nullable(fields(sameType(['sent_bytes', 'repair_bytes'], nonNegative))),
+  repair: nullable(fields(sameType(['aborted', 'segments_new', 'mismatches'], nonNegative))),
   propagation: nullable(list(nonNegative)),
   routing: nullable(
     fields({
-      ...sameType(['measured', 'prompt_tokens', 'predicted_tokens', 'cached_tokens', 'in_flight'], nonNegative),
+      ...sameType(['measured', 'prompt_tokens', 'predicted_tokens', 'cached_tokens'], nonNegative),
       outcomes: record(nonNegative),
     }),
   ),
@@ -216,9 +191,6 @@ const SNAPSHOT = fields({
     why: text,
     since_ms: safeInteger,
     converged_ms: nullable(safeInteger),
-    worst_lag_ops: nullable(nonNegative),
-    worst_lag_ms: nullable(nonNegative),
-    eta_ms: nullable(nonNegative),
     seen: nonNegative,
     missing: nonNegative,
   }),

@@ -27,7 +27,6 @@ export function gateway(name: string, overrides: Partial<GatewayView> = {}): Gat
     vector: null,
     group: 0,
     clock_ahead_ms: null,
-    replica: null,
     traffic: null,
     repair: null,
     propagation: null,
@@ -144,7 +143,7 @@ export function snapshot(
 ): MeshSnapshot {
   return {
     schema: 'covey-mesh-snapshot',
-    version: 6,
+    version: 7,
     seq,
     t_ms,
     source: { kind: more.kind ?? 'live', viewer: 'a', cluster: 'c', package_version: '0', seed: null },
@@ -159,9 +158,6 @@ export function snapshot(
       why: '',
       since_ms: 0,
       converged_ms: t_ms,
-      worst_lag_ops: 0,
-      worst_lag_ms: 0,
-      eta_ms: null,
       seen: gateways.length,
       missing: 0,
     },

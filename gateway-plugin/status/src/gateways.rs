@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use covey_mesh::class::Class;
 use covey_mesh::status::{PeerStatus, Status};
 use covey_mesh::summary::{Counters, GatewayReport, MeshView, PeerSummary};
 
-use super::{GatewayView, LinkView, RepairView, ReplicaView, RoutingView, Sent, TrafficView};
+use super::{GatewayView, LinkView, RepairView, RoutingView, TrafficView};
 
 /// Maximum number of trailing digits that are sorted numerically. The limit keeps the number within a `u64`.
 const SUFFIX_DIGITS_MAX: usize = 15;
@@ -106,7 +107,6 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
     row.digest.clone_from(&summary.digest);
     row.vector = Some(format!("{:016x}", summary.vector));
     row.clock_ahead_ms = summary.clock_ahead_ms;
-    row.replica = Some(summary.replica);
 
     row.traffic = Some(traffic_view(&summary.counters));
     row.repair = Some(repair_view(&summary.counters));
@@ -116,7 +116,6 @@ fn apply_report(row: &mut GatewayView, report: &GatewayReport) {
         prompt_tokens: stats.prompt_tokens,
         predicted_tokens: stats.predicted_tokens,
         cached_tokens: stats.cached_tokens,
-        in_flight: stats.in_flight,
         outcomes: stats.outcomes.iter().cloned().collect(),
     });
 }
@@ -159,16 +158,6 @@ fn apply_viewer_status(row: &mut GatewayView, status: &Status) {
     row.digest.clone_from(&status.digest);
     row.vector = Some(status.vector.clone());
     row.clock_ahead_ms = status.clock_ahead_ms;
-    row.replica = Some(ReplicaView {
-        ops_applied: status.ops_applied,
-        ops_held: status.ops_held,
-        replica_ids: status.replica_ids,
-        workers: status.workers,
-        holders: status.holders,
-        blocks: status.blocks,
-        log_bytes: status.log_bytes,
-        repairing: status.repairing,
-    });
 }
 
 /// Fills in the link matrix, so that `rows[a].links[b]` is what gateway `a` knows about its link to gateway `b`.
@@ -236,27 +225,15 @@ fn link_view(peer: &PeerSummary) -> LinkView {
 }
 
 fn traffic_view(counters: &Counters) -> TrafficView {
-    let [push, control, repair] = std::array::from_fn(|class| Sent {
-        frames: counters.frames[class],
-        bytes: counters.bytes[class],
-    });
     TrafficView {
-        push,
-        control,
-        repair,
+        sent_bytes: counters.bytes.iter().sum(),
+        repair_bytes: counters.bytes[Class::Repair as usize],
     }
 }
 
-fn repair_view(counters: &Counters) -> RepairView {
+const fn repair_view(counters: &Counters) -> RepairView {
     RepairView {
-        applied_ops: counters.applied(),
-        duplicate_ops: counters.duplicate_ops,
-        pulled_logs: counters.pulled_logs,
-        started: counters.repairs_started,
-        done: counters.repairs_done,
         aborted: counters.repairs_aborted,
-        deferred: counters.repairs_deferred,
-        segments: counters.segments,
         segments_new: counters.segments_new,
         mismatches: counters.mismatches,
     }

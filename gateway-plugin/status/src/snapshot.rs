@@ -11,8 +11,6 @@
 use std::collections::BTreeMap;
 
 /// A replica's size counters.
-pub use covey_mesh::summary::ReplicaCounts as ReplicaView;
-
 use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 use covey_mesh::subscriber::FeedHealth;
 use serde::{Deserialize, Serialize};
@@ -29,7 +27,7 @@ use crate::zones::ZoneView;
 /// The schema name that every snapshot carries.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// The schema version. Increase it when a field is renamed, removed or changes meaning, but not when one is added.
-pub const VERSION: u32 = 6;
+pub const VERSION: u32 = 7;
 /// Maximum number of workers listed in a snapshot.
 pub const WORKERS_MAX: usize = 64;
 /// Maximum age of a usable report. Gateways send one every second.
@@ -122,12 +120,6 @@ pub struct VerdictView {
     pub since_ms: u64,
     /// When the replicas were last known to be in sync, if ever.
     pub converged_ms: Option<u64>,
-    /// The most ops that any gateway is missing from any other, if known.
-    pub worst_lag_ops: Option<u64>,
-    /// The longest time that any gateway has been missing ops.
-    pub worst_lag_ms: Option<u64>,
-    /// The estimated time to catch up. `None` unless the mesh is converging and the lag is shrinking.
-    pub eta_ms: Option<u64>,
     /// How many gateways this one reaches directly or indirectly, including itself. In the simulator's global view, the
     /// size of the largest connected group.
     pub seen: u64,
@@ -169,9 +161,6 @@ pub struct GatewayView {
     pub group: Option<u32>,
     /// The wall clock's offset from the median of all gateways.
     pub clock_ahead_ms: Option<i64>,
-    /// The replica's size.
-    #[cfg_attr(test, ts(type = "ReplicaView | null"))]
-    pub replica: Option<ReplicaView>,
     /// The mesh traffic sent under the current replica ID.
     pub traffic: Option<TrafficView>,
     /// The replication counters for the current replica ID.
@@ -265,48 +254,22 @@ impl From<LinkView> for LinkRow {
     }
 }
 
-/// The amount of traffic sent in one class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(ts_rs::TS))]
-pub struct Sent {
-    /// The number of frames.
-    pub frames: u64,
-    /// The number of bytes.
-    pub bytes: u64,
-}
-
-/// The mesh traffic that a gateway sent, by class.
+/// The mesh traffic that a gateway sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct TrafficView {
-    /// New ops and load updates.
-    pub push: Sent,
-    /// Version vector exchanges, pulls and their replies, and reports.
-    pub control: Sent,
-    /// Repair (anti-entropy) sessions.
-    pub repair: Sent,
+    /// Bytes in all frames.
+    pub sent_bytes: u64,
+    /// Bytes in frames of the repair class: pulled ops, repair sessions and state transfers.
+    pub repair_bytes: u64,
 }
 
-/// A gateway's replication and repair (anti-entropy) counters.
+/// A gateway's repair (anti-entropy) counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 pub struct RepairView {
-    /// Ops received from peers and applied.
-    pub applied_ops: u64,
-    /// Ops received that had already been applied.
-    pub duplicate_ops: u64,
-    /// Logs requested because of a gap.
-    pub pulled_logs: u64,
-    /// Repair sessions started.
-    pub started: u64,
-    /// Repair sessions completed.
-    pub done: u64,
     /// Repair sessions aborted.
     pub aborted: u64,
-    /// Repair requests that a busy peer deferred.
-    pub deferred: u64,
-    /// State segments received in repair sessions.
-    pub segments: u64,
     /// Received segments that changed the replica.
     pub segments_new: u64,
     /// How often a peer had the same ops but a different digest. Anything above 0 indicates a bug.
@@ -325,8 +288,6 @@ pub struct RoutingView {
     pub predicted_tokens: u64,
     /// Prompt tokens that were reported as cached.
     pub cached_tokens: u64,
-    /// Requests in flight.
-    pub in_flight: u64,
     /// The number of routing decisions by outcome, for all requests.
     pub outcomes: BTreeMap<String, u64>,
 }

@@ -15,8 +15,6 @@ use crate::statistics::link_failure::LinkFailure;
 /// The driver's live counters, which survive restarts of the mesh thread.
 #[derive(Debug, Default)]
 pub struct NetCounters {
-    /// Frames sent.
-    pub frames_out: ClassCounter,
     /// Bytes of frames sent, without length prefixes.
     pub bytes_out: ClassCounter,
     /// Frames received.
@@ -49,8 +47,6 @@ pub struct NetCounters {
     pub membership_restarts: Counter,
     /// Membership messages sent.
     pub membership_messages_out: Counter,
-    /// Bytes of membership messages sent.
-    pub membership_bytes_out: Counter,
     /// Membership messages received and accepted.
     pub membership_messages_in: Counter,
     /// Membership messages rejected before the membership service received them.
@@ -59,8 +55,6 @@ pub struct NetCounters {
     pub members_live: Counter,
     /// Milliseconds from when a peer created an op until this gateway applied it.
     pub propagation_ms: Recorder,
-    /// Round trip times of the connections in microseconds, sampled four times per second.
-    pub quic_rtt_us: Recorder,
 }
 /// An atomic counter or gauge.
 #[derive(Debug, Default)]
@@ -116,7 +110,9 @@ impl FailureCounter {
 
 impl fmt::Debug for FailureCounter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = LinkFailure::ALL.map(|reason| (reason, self.get(reason)));
+        let counts = LinkFailure::ALL
+            .iter()
+            .map(|&reason| (reason, self.get(reason)));
         f.debug_map().entries(counts).finish()
     }
 }
@@ -188,7 +184,7 @@ mod tests {
         for (i, class) in Class::ALL.into_iter().enumerate() {
             counters.frames_in.add(class, i as u64 + 1);
         }
-        for (i, reason) in LinkFailure::ALL.into_iter().enumerate() {
+        for (i, &reason) in LinkFailure::ALL.iter().enumerate() {
             assert_eq!(reason as usize, i, "ALL is in declaration order");
             counters.dials_failed.add(reason);
         }
