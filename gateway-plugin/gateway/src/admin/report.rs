@@ -18,6 +18,7 @@ use strum::VariantArray as _;
 use super::{Assessment, Rollout};
 use crate::clock::unix_ms;
 use crate::gateway::Gateway;
+use crate::http::Fault;
 use crate::lifecycle::Readiness;
 
 /// Configuration, without secrets.
@@ -47,13 +48,19 @@ pub struct ConfigReport {
 pub struct MeshReport {
     /// The Covey version.
     pub version: String,
+    /// Seconds since the process started.
+    pub uptime_s: u64,
     /// Whether the gateway accepts clients.
     pub ready: bool,
+    /// `ready`, or the reason why it is not.
+    pub ready_reason: String,
     /// Status of the replica and its peers.
     pub status: Status,
     /// Verdicts, incidents and results of the whole mesh.
     #[serde(flatten)]
     pub assessment: Assessment,
+    /// Milliseconds since the mesh thread last responded.
+    pub silent_ms: u64,
     /// Configuration.
     pub config: ConfigReport,
     /// Every gateway's version and mesh secret fingerprints.
@@ -72,12 +79,30 @@ pub struct MeshReport {
     pub workers: Vec<WorkerDetails>,
     /// Routing decisions by outcome.
     pub outcomes: BTreeMap<String, u64>,
+    /// Errors by reason.
+    pub errors: BTreeMap<String, u64>,
     /// Requests in flight.
     pub in_flight: u64,
-    /// Prompt tokens that workers reported as cached.
+    /// Retries on another worker.
+    pub retries: u64,
+    /// Clients that disconnected before the end of the response.
+    pub client_aborts: u64,
+    /// Placements sent to the mesh thread.
+    pub placements: u64,
+    /// Local ops dropped because the mesh thread's queue was full.
+    pub ops_dropped: u64,
+    /// Requests whose worker reported a cached token count. The next three fields cover only these requests.
+    pub measured_requests: u64,
+    /// Prompt tokens.
+    pub prompt_tokens: u64,
+    /// Prompt tokens that were predicted to be cached.
+    pub predicted_tokens: u64,
+    /// Prompt tokens that were reported as cached.
     pub cached_tokens: u64,
     /// The delay between a peer creating an op and this gateway applying it, in milliseconds.
     pub propagation_ms: Quantiles,
+    /// Mesh thread restarts and replica ID changes since the process started.
+    pub restarts: u64,
     /// Nonzero mesh event counts, keyed by `kind` or `kind.reason`.
     pub mesh_events: BTreeMap<String, u64>,
 }
@@ -86,14 +111,20 @@ impl MeshReport {
     /// Builds the report from live counters, the mesh thread's `status` and the latest snapshot.
     pub(crate) fn collect(gateway: &Gateway, status: &Status, history: &History) -> Self {
         let counters = gateway.counters();
+        let link = gateway.router().link();
         let net = gateway.mesh().counters();
+        let readiness = gateway.readiness();
         let addresses = gateway.mesh().addresses();
 
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            ready: gateway.readiness() == Readiness::Ready,
+            uptime_s: gateway.lifecycle.uptime().as_secs(),
+            ready: readiness == Readiness::Ready,
+            ready_reason: readiness.reason(),
             status: status.clone(),
             assessment: Assessment::from_snapshot(history.latest().as_deref(), unix_ms()),
+            silent_ms: u64::try_from(gateway.mesh().heartbeat_age().as_millis())
+                .unwrap_or(u64::MAX),
             config: config(gateway),
             rollout: Rollout::collect(status, &gateway.mesh().view()),
             peer_addresses: addresses
@@ -117,10 +148,25 @@ impl MeshReport {
                     )
                 })
                 .collect(),
+            errors: Fault::VARIANTS
+                .iter()
+                .map(|fault| (fault.name().to_owned(), counters.errors.get(fault.name())))
+                .collect(),
             in_flight: counters.in_flight(),
+            retries: counters.retries.get(),
+            client_aborts: counters.client_aborts.get(),
+            placements: link.placements(),
+            ops_dropped: link.dropped(),
+            measured_requests: counters.measured_requests.get(),
+            prompt_tokens: counters.prompt_tokens.get(),
+            predicted_tokens: counters.predicted_tokens.get(),
             cached_tokens: counters.cached_tokens.get(),
 
             propagation_ms: net.propagation_ms.quantiles(),
+            restarts: net.restarts_panicked.get()
+                + net.restarts_stalled.get()
+                + net.new_replica_ids.get()
+                + net.restarts_failed.get(),
             mesh_events: mesh_events(gateway),
         }
     }
