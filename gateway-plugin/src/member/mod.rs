@@ -219,7 +219,8 @@ impl Member {
     ///
     /// While the lease exists, all gateways see the request's load, and report its prompt as pending. The prompt counts
     /// as cached from [`Lease::first_token`] or [`End::Completed`](crate::End::Completed) on. If the lease fails or is
-    /// dropped before that, the worker is no longer a holder. A [decode worker](crate::Role::Decode) only gets the load.
+    /// dropped before that, the worker is no longer a holder. A [decode worker](crate::Role::Decode) only gets the load,
+    /// and so does a request for a model that no worker serves.
     ///
     /// # Errors
     /// [`UnknownWorker`] if the worker is not among this gateway's [workers](Self::set_workers).

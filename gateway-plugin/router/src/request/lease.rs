@@ -63,6 +63,9 @@ pub struct Lease {
     pending: Option<PendingId>,
     /// Whether the prompt stays pending for [`AFTER_ABORT`] if the lease is dropped before the worker has computed it.
     pub(crate) stays_pending: bool,
+    /// Whether any worker serves the request's model. Each name has its own keyspace, and a worker has only a few, so
+    /// placements under names that clients make up would crowd out its real models.
+    has_known_model: bool,
     is_placed: bool,
     /// When the driver passed the first part of the response body.
     first_read_at: Option<Instant>,
@@ -114,6 +117,7 @@ impl Lease {
             reservation: grant.reservation,
             pending: grant.pending,
             stays_pending: true,
+            has_known_model: true,
             had_exact_events: grant.had_exact_events,
             reuse: grant.reuse,
             prefill: Unsent::new(prefill),
@@ -180,11 +184,18 @@ impl Lease {
             return Err(UnknownWorker(worker.clone()));
         };
 
+        let has_known_model = fleet.models().find(model).is_some();
         let model = dispatcher.model_at(&fleet, model, &worker);
         let scheduler = dispatcher.schedulers.get(model.pool());
         let grant = scheduler
             .handle(|_, context| Grant::imposed(context, model, request, &worker, attempt));
-        Ok(Self::new(dispatcher, request, scheduler, grant))
+
+        let mut lease = Self::new(dispatcher, request, scheduler, grant);
+        if !has_known_model {
+            lease.has_known_model = false;
+            lease.end_pending(Duration::ZERO);
+        }
+        Ok(lease)
     }
 
     /// Estimates the output for the tenant's fair share. An overestimate would be refunded, but a tenant that joins the
@@ -789,7 +800,7 @@ impl Lease {
     }
 
     fn place(&mut self, usage: Option<Usage>, output: Option<Completion>) {
-        if self.is_holder() {
+        if self.is_holder() && self.has_known_model {
             self.verify_pause();
 
             let computed = ComputedPrompt {

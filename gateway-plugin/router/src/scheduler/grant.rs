@@ -115,10 +115,7 @@ impl Grant {
             is_stale: context.is_stale,
             model,
             request,
-            attempt: &Attempt {
-                only: Some(worker.no()),
-                ..*attempt
-            },
+            attempt,
             offered: None,
             moment: Moment {
                 now: context.now,

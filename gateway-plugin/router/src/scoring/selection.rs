@@ -116,7 +116,11 @@ impl Comparison<'_> {
 
         let selection = Selection::new(self, &looked_up, &workers);
         let ranking = Ranking::uncontested(selection.score(worker), Reason::Imposed);
-        selection.decision(&ranking)
+        Decision {
+            // A remote worker would otherwise count as spillover.
+            reason: Reason::Imposed,
+            ..selection.decision(&ranking)
+        }
     }
 }
 

@@ -127,7 +127,8 @@ impl Model {
 
     /// Creates a model with a pool of its own, but without workers.
     pub(crate) fn detached(config: &Config) -> Self {
-        let name = any_model();
+        // A pool's ID is derived from its name, and there may be a real pool for any model.
+        let name = ModelName::new("(none)").expect("a valid name");
         let pool = Arc::new(Pool::new(&name, &[], Arc::default(), config));
         Self::new(ModelCard::base(&name), &[], &pool, config)
     }

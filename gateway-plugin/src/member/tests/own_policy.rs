@@ -163,7 +163,54 @@ fn a_worker_that_lacks_the_model_or_the_adapter_is_recorded() {
 
     expect_recorded_at_a(&member, PROMPT.with_adapter("listed"));
     expect_recorded_at_a(&member, Prompt::tokens("other", &[5; 100]));
-    expect_recorded_at_a(&member, Prompt::tokens("unknown", &[5; 100]));
+}
+
+/// Hazard: each name takes one of the worker's keyspaces, until none is left for its real model.
+#[test]
+fn models_that_no_worker_serves_count_only_as_load() {
+    let member = start("one", None);
+    let worker = member.router().worker(&id("a")).expect("a worker");
+
+    for number in 0..100 {
+        let name = format!("made-up-{number}");
+        let prompt = Prompt::tokens(&name, &[5; 100]);
+        let lease = record(&member, "a", prompt);
+        assert_eq!(member.router().link().in_flight(&worker), 1);
+        assert_eq!(member.lookup(prompt).holders, []);
+        lease.finish(End::Completed);
+    }
+
+    expect_recorded(&member, "a", PROMPT);
+}
+
+#[test]
+fn passing_over_a_holder_is_reported_as_a_miss_and_not_as_a_lost_worker() {
+    let member = start("one", None);
+    let tokens: Vec<u32> = (0..4_001).collect();
+    let prompt = Prompt::tokens("m", &tokens);
+    expect_recorded(&member, "a", prompt);
+
+    let lease = record(&member, "b", prompt);
+    let decision = lease.decision();
+    let evidence = decision.miss_evidence.expect("the prompt was looked up");
+    assert_eq!(decision.outcome, covey_router::Outcome::Miss);
+    assert_eq!(evidence.elsewhere_tokens, 4_000);
+    assert!(!evidence.is_lost);
+}
+
+#[test]
+fn a_worker_outside_the_pool_does_not_count_towards_it() {
+    let mut specialized = spec("b");
+    specialized.models = model("m");
+    let member = Member::start(Config::new(vec![spec("a"), specialized])).expect("a member");
+    member.report_metrics(&id("a"), metrics());
+    member.report_metrics(&id("b"), metrics());
+    until("the member is ready", || member.is_ready());
+
+    let prompt = Prompt::tokens("other", &[5; 100]);
+    let inside = record(&member, "a", prompt);
+    let outside = record(&member, "b", prompt);
+    assert_ne!(inside.decision().model, outside.decision().model);
 }
 
 #[test]
