@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_crdt::id::ReplicaId;
+use covey_crdt::id::GatewayName;
 use covey_crdt::mutant;
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
@@ -121,8 +121,8 @@ pub(crate) struct MeshClock {
     seniority: Seniority,
     seniority_at: MonoTime,
     /// The readings outlive their links for a few seconds, so that the order in which links break and return does not
-    /// decide the vote.
-    readings: BTreeMap<ReplicaId, Reading>,
+    /// decide the vote. They are kept by name, or a gateway that restarts would vote under two replica IDs.
+    readings: BTreeMap<GatewayName, Reading>,
 }
 
 impl MeshClock {
@@ -176,7 +176,7 @@ impl MeshClock {
     pub(crate) fn record(
         &mut self,
         now: MonoTime,
-        peer: ReplicaId,
+        peer: GatewayName,
         report: ClockReport,
         rtt: Duration,
     ) -> bool {
@@ -284,9 +284,9 @@ impl MeshClock {
         &self,
         now: MonoTime,
         wall: WallMs,
-        peer: ReplicaId,
+        peer: &GatewayName,
     ) -> Option<i64> {
-        let reading = self.readings.get(&peer)?;
+        let reading = self.readings.get(peer)?;
         if !reading.is_valid(now) {
             return None;
         }
@@ -300,7 +300,7 @@ impl MeshClock {
     pub(crate) fn wall_ahead_ms(&self, now: MonoTime, wall: WallMs) -> Option<i64> {
         let peers = self.readings.keys();
         let mut leads_ms: Vec<i64> = peers
-            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, *peer))
+            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, peer))
             .collect();
         if leads_ms.is_empty() {
             return None;

@@ -35,6 +35,10 @@ impl Gateway {
     }
 }
 
+fn name(index: usize) -> GatewayName {
+    GatewayName::new(&format!("gw-{index}")).expect("a valid name")
+}
+
 /// Runs rounds of exchanges. `delay_ms` returns the one-way delay from one gateway to another, or `None` if they are not
 /// connected. Returns how often each gateway adopted another side's time.
 fn run(
@@ -56,8 +60,7 @@ fn run(
                 let sent_at = gateways[from].mono(now_us - back_ms * 1_000);
                 let report = gateways[from].clock.report(sent_at, WallMs(START_MS));
                 let rtt = Duration::from_millis(there_ms + back_ms);
-                let peer = ReplicaId(from as u128);
-                gateways[to].clock.record(now, peer, report, rtt);
+                gateways[to].clock.record(now, name(from), report, rtt);
             }
             steps[to] += u32::from(gateways[to].clock.follow_median(now).is_some());
         }
@@ -144,7 +147,7 @@ fn wall_clocks_are_compared_only_as_far_as_the_round_trip_allows() {
     let now = MonoTime::default();
     let peer = Gateway::joined(0, 0).clock.report(now, WallMs(START_MS));
     let mut clock = Gateway::joined(0, 0).clock;
-    clock.record(now, ReplicaId(1), peer, Duration::from_secs(1));
+    clock.record(now, name(1), peer, Duration::from_secs(1));
 
     let ahead_ms = |now, wall_ms| clock.wall_ahead_ms(now, WallMs(wall_ms));
     assert_eq!(ahead_ms(now, START_MS + 900), Some(0));

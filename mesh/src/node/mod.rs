@@ -1090,10 +1090,10 @@ impl Node {
             return self.ctx.reject_frame(from);
         }
 
-        if !self.accept_peer(from, name, zone, exchange.block_bytes) {
+        if !self.accept_peer(from, name.clone(), zone, exchange.block_bytes) {
             return;
         }
-        self.record_peer_clock(from, exchange);
+        self.record_peer_clock(from, name, exchange);
         if self.ctx.is_halted {
             return;
         }
@@ -1226,7 +1226,7 @@ impl Node {
     }
 
     /// Records the round-trip time and the peer's time from an exchange.
-    fn record_peer_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
+    fn record_peer_clock(&mut self, from: ReplicaId, name: GatewayName, exchange: &Exchange) {
         let now = self.ctx.now;
         let Some(rtt) = round_trip(now, exchange) else {
             return;
@@ -1236,7 +1236,7 @@ impl Node {
         }
 
         // Taking the median for every exchange would be quadratic in the mesh size, so drift waits for maintenance.
-        let has_other_time = self.clock.record(now, from, exchange.clock, rtt);
+        let has_other_time = self.clock.record(now, name, exchange.clock, rtt);
         if has_other_time {
             self.follow_mesh_time();
         }

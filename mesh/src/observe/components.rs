@@ -177,9 +177,11 @@ impl Components<'_> {
 
         self.add_replication_lag(now, replica_id, status);
 
-        status.offset_ms = self
-            .clock
-            .peer_wall_ahead_ms(self.ctx.now, self.ctx.wall, replica_id);
+        if let Some(name) = &peer.name {
+            status.offset_ms = self
+                .clock
+                .peer_wall_ahead_ms(self.ctx.now, self.ctx.wall, name);
+        }
     }
 
     /// Fills in how far this node is behind `peer`, and how far the peer says it is behind this node.
