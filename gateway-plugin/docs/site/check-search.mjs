@@ -13,7 +13,7 @@ const EXPECTED_PAGES = {
   'circuit breaker': 'failures',
   failover: 'failures',
   'high availability': 'gateways',
-  ITL: 'latency',
+  ITL: 'troubleshooting',
   LMCache: 'engines',
   'load shedding': 'overload',
   'multi-tenancy': 'teams',
@@ -24,7 +24,7 @@ const EXPECTED_PAGES = {
   'rate limit': 'teams',
   tracing: 'operations',
   troubleshooting: 'troubleshooting',
-  TTFT: 'latency',
+  TTFT: 'troubleshooting',
   'admission control': 'overload',
   'hit rate': 'troubleshooting',
 };

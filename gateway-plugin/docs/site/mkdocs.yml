@@ -53,7 +53,6 @@ nav:
       - replay-logs.md
       - size-a-fleet.md
       - update-engines.md
-      - latency.md
       - teams.md
       - zones.md
       - Benchmark with AIPerf: aiperf.md
@@ -61,7 +60,6 @@ nav:
       - gateways.md
       - engines.md
       - operations.md
-      - health.md
       - failures.md
       - autoscaling.md
       - gateway-resources.md
