@@ -54,7 +54,8 @@ pub(super) struct Keys {
     /// The cache size that gateways assume. Use this to simulate a misconfigured `engines.capacity_tokens`. Default:
     /// the actual size.
     pub(super) assumed_cache_tokens: Option<NonZeroU64>,
-    /// Overrides for the [router's tuning parameters](#tuning). Default: the production values.
+    /// Overrides the router's [internal parameters](../router/src/tuning.rs), for developers. Default: the production
+    /// values.
     pub(super) tuning: Option<Tuning>,
     /// Turns on [admission control](overload.md) for the methods `covey` and `covey-events`. The gateway's form,
     /// `admission_control."*" = true`, works too. Default: `false`.
@@ -79,13 +80,14 @@ pub(super) struct Keys {
     /// Also [checks the protocol's invariants](simulator.md#check-the-invariants) in every run whose method uses the mesh.
     /// The results stay the same. Default: `false`.
     pub(super) check: bool,
-    /// Runs a [protocol test](../../mesh/PROTOCOL.md#protocol-checks): one checked run without clients, which measures
-    /// only the mesh. The gateways generate 1,200 cache updates per minute, and all times count from when they start.
-    /// Default: `false`.
+    /// Runs a [protocol test](../../mesh/PROTOCOL.md#protocol-checks) without clients, for developers. Default:
+    /// `false`.
+    // This is one checked run that measures only the mesh. The gateways generate 1,200 cache updates per minute, and
+    // all times count from when they start.
     pub(super) protocol_test: bool,
-    /// Sets any field of the simulator's [`Plan`](../../sim/src/scenario/mod.rs) directly. `events` accepts any
-    /// [`Fault`](../../sim/src/scenario/fault.rs). Times in this table count from when the gateways start, 10 s before
-    /// the first request.
+    /// Sets any field of the simulator's [`Plan`](../../sim/src/scenario/mod.rs) directly, for developers.
+    // `events` accepts any `Fault`. Times in this table count from when the gateways start, 10 s before the first
+    // request.
     pub(super) advanced: Map<String, Value>,
 }
 
@@ -178,8 +180,8 @@ pub(super) struct WorkloadKeys {
     pub(super) max_pause: Option<Time>,
     /// The context limit. A session ends before any turn that would exceed it.
     pub(super) max_context_tokens: Option<u64>,
-    /// Turns each session into a group of this many [rollouts](#rollout-groups), which start together with the same
-    /// prompt. `sessions`, `clients` and `total_sessions` then count groups. Default: `1`.
+    /// Turns each session into a group of this many rollouts, as in reinforcement learning. They start together with
+    /// the same prompt, and then diverge. `sessions`, `clients` and `total_sessions` then count groups. Default: `1`.
     pub(super) rollouts: Option<u64>,
     /// Small [side calls](#side-calls) between turns.
     pub(super) side_calls: Option<SideCallKeys>,
@@ -226,8 +228,7 @@ pub(super) struct WorkloadKeys {
     /// delivered output is not retried. Default: `0`.
     pub(super) retries: Option<u32>,
     /// What a client does when a turn has failed and no retries are left. `"abandon"` drops the rest of the task, like
-    /// a real agent. `"continue"` sends the remaining turns, which keeps the load constant. Either way, the
-    /// [task](simulator.md#tasks) is reported as abandoned or turned away. Default: `"continue"`.
+    /// a real agent. `"continue"` sends the remaining turns, which keeps the load constant. Default: `"continue"`.
     pub(super) on_failure: Option<OnFailure>,
 }
 
@@ -342,8 +343,7 @@ pub(super) struct GroupKeys {
     /// The model that the group serves. Groups with the same model form a pool. Default: the same model for all groups.
     pub(super) model: Option<String>,
     /// `"prefill"` or `"decode"`, for vLLM-style prefill/decode (P/D) disaggregation. Decode workers prefill a prompt
-    /// themselves if it is shorter than 512 tokens, or if all prefill workers are down. In a pool with no prefill
-    /// workers, they act as ordinary workers. Default: both.
+    /// themselves if it is shorter than 512 tokens, or if all prefill workers are down. Default: both.
     pub(super) role: WorkerRole,
     /// The workers' [zone](#zones). Default: the workers are next to every gateway, and all gateways list them.
     pub(super) zone: Option<String>,
@@ -376,13 +376,12 @@ pub(super) struct EngineKeys {
     /// Requires `model` or `preset`. Default: estimated from the free memory.
     pub(super) kv_cache_memory: Option<Value>,
     /// GPU KV cache size per worker. A token counts once for each attention group that holds it, so this can differ
-    /// from the number in the engine's log.
-    /// The total across all workers is limited to 8 billion tokens and 125 million blocks. Default: `400_000`.
+    /// from the number in the engine's log. Default: `400_000`.
+    // The total across all workers is limited to 8 billion tokens and 125 million blocks.
     pub(super) cache_tokens: u64,
-    /// Tokens per KV cache block, the same for all worker groups. Token IDs and KV events are replicated in blocks of
-    /// this size, so [larger blocks](simulator.md#block-size) simulate faster but understate mesh traffic and memory.
-    /// Default: 16, as in vLLM, if a workload sends token IDs or `compare` lists `covey-events`. Otherwise 64, or a
-    /// trace's own block size.
+    /// Tokens per KV cache block, the same for all worker groups. [Larger blocks](simulator.md#block-size) simulate
+    /// faster but understate mesh traffic and memory. Default: 16, as in vLLM, if a workload sends token IDs or
+    /// `compare` lists `covey-events`. Otherwise 64, or a trace's own block size.
     pub(super) block_tokens: Option<u32>,
     /// Prefill rate at the start of a prompt. Default: `20_000`.
     pub(super) prefill_tokens_per_s: u32,
@@ -428,7 +427,7 @@ pub(super) struct EngineKeys {
     /// times the prefill rate.
     pub(super) external_store_tokens_per_s: Option<u64>,
     /// The GPU KV cache size that the engine reports to gateways. They treat less than half of the actual size as
-    /// unknown, because the engine accepts requests that fill its cache. Default: the actual size.
+    /// unknown. Default: the actual size.
     pub(super) reported_cache_tokens: Option<u64>,
     /// Whether responses leave out `cached_tokens`, like vLLM without `--enable-prompt-tokens-details`. Default:
     /// `true`.

@@ -4,7 +4,8 @@
 //! there is none. Times in a [`Scenario`] and its [`Plan`] count from when the gateways start, [`START_MS`] earlier.
 //! A protocol test has no first request, so its file uses the plan's timeline.
 //!
-//! `gateway-plugin/docs/scenario-keys.md` documents every key, and a test keeps that page in sync with this module.
+//! `gateway-plugin/docs/scenario-keys.md` documents every key outside `[tuning]`, and a test keeps that page in sync
+//! with this module.
 
 mod advanced;
 mod autoscaler;

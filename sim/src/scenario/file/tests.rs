@@ -626,7 +626,6 @@ fn the_documentation_has_each_key_with_its_default() {
         ("workload.side_calls", keys_of::<SideCallKeys>()),
         ("workload.sub_agents", keys_of::<SubAgentKeys>()),
         ("workload.images", keys_of::<ImageKeys>()),
-        ("tuning", keys_of::<covey_router::Tuning>()),
         ("engine", keys_of::<EngineKeys>()),
         ("group", keys_of::<GroupKeys>()),
         ("autoscaler", keys_of::<AutoscalerKeys>()),

@@ -10,6 +10,22 @@ use covey_gateway::config::{Settings, flag_for_setting};
 
 use self::page::{check, escaped, table};
 
+/// Commands for testing and demonstrating Covey. The page says what they do, and leaves their many flags to `--help`.
+const TEST_COMMANDS: [&str; 6] = [
+    "covey-sim demo",
+    "covey-sim worker",
+    "covey-sim live",
+    "covey-sim swarm",
+    "covey-sim shrink",
+    "covey-sim scenarios",
+];
+
+/// The help of each duration flag has this remark. The page's introduction says it once.
+const DURATION_UNITS: &str = " (seconds, or with a unit: ms, s, m, h)";
+
+/// Maps the table row of each argument to the first command that has it.
+type FirstUses = BTreeMap<[String; 2], String>;
+
 fn read(path: &str) -> String {
     std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
@@ -115,7 +131,8 @@ fn arguments(command: &Command) -> Vec<[String; 2]> {
             .get_long_help()
             .or(arg.get_help())
             .unwrap_or_else(|| panic!("{arg} has no help"));
-        let mut meaning = format!("{}.", help.to_string().trim_end_matches('.'));
+        let help = help.to_string().replace(DURATION_UNITS, "");
+        let mut meaning = format!("{}.", help.trim_end_matches('.'));
         let values = Vec::from_iter(
             arg.get_possible_values()
                 .iter()
@@ -142,31 +159,52 @@ fn arguments(command: &Command) -> Vec<[String; 2]> {
         .collect()
 }
 
-/// Returns the sections of a command and its subcommands. `gateway` has the arguments of `covey gateway`.
-fn sections(command: &Command, level: &str, gateway: &[[String; 2]]) -> String {
-    let name = command.get_bin_name().unwrap_or(command.get_name());
-    let about = escaped(
-        &command
-            .get_long_about()
-            .or(command.get_about())
-            .unwrap()
-            .to_string(),
-    );
-    let usage = command.clone().render_usage();
-    let mut text = format!(
-        "\n{level} {name}\n\n{}.\n\n```text\n{usage}\n```\n",
-        about.trim_end_matches('.')
-    );
-    let mut rows = arguments(command);
-    if name == "covey picker" {
-        rows.retain(|row| !gateway.contains(row));
-        text += "\nIt also has the other flags of [`covey gateway`](#covey-gateway).\n";
+/// Returns the table of a command's arguments. Those that an earlier command has too only get a link to that command.
+fn argument_table(command: &Command, name: &str, first_uses: &mut FirstUses) -> String {
+    let mut rows = Vec::new();
+    let mut shared_flags = BTreeMap::<String, Vec<String>>::new();
+    for row in arguments(command) {
+        let first_use = first_uses
+            .entry(row.clone())
+            .or_insert_with(|| name.to_owned());
+        if first_use == name {
+            rows.push(row);
+        } else {
+            let flag = row[0].trim_matches('`').split(' ').next().unwrap();
+            let flags = shared_flags.entry(first_use.clone()).or_default();
+            flags.push(format!("`{flag}`"));
+        }
     }
-    text += &table(["argument", "meaning"], rows);
+
+    let mut text = table(["argument", "meaning"], rows);
+    if !shared_flags.is_empty() {
+        let links = Vec::from_iter(shared_flags.iter().map(|(other, flags)| {
+            let anchor = other.replace(' ', "-");
+            format!("{} as in [`{other}`](#{anchor})", flags.join(", "))
+        }));
+        text += &format!("\nIt takes {}.\n", links.join(", and "));
+    }
+    text
+}
+
+/// Returns the sections of a command and its subcommands.
+fn sections(command: &Command, level: &str, first_uses: &mut FirstUses) -> String {
+    let name = command.get_bin_name().unwrap_or(command.get_name());
+    let about = command.get_long_about().or(command.get_about()).unwrap();
+    let about = escaped(about.to_string().trim_end_matches('.'));
+    let mut text = format!("\n{level} {name}\n\n{about}.\n");
+    if TEST_COMMANDS.contains(&name) {
+        return text + "See its `--help` for details.\n";
+    }
+
+    let usage = command.clone().render_usage();
+    text += &format!("\n```text\n{usage}\n```\n");
+    text += &argument_table(command, name, first_uses);
+
     let inner = command
         .get_subcommands()
         .filter(|it| it.get_name() != "help");
-    text.extend(inner.map(|it| sections(it, "###", gateway)));
+    text.extend(inner.map(|it| sections(it, "###", first_uses)));
     text
 }
 
@@ -177,11 +215,11 @@ fn commands() {
         command::<covey_simulator_cli::commands::Cli>(),
     ];
     programs.iter_mut().for_each(Command::build);
-    let gateway = arguments(programs[0].find_subcommand("gateway").unwrap());
     check("commands.md", |_| {
+        let mut first_uses = FirstUses::new();
         programs
             .iter()
-            .map(|it| sections(it, "##", &gateway))
+            .map(|it| sections(it, "##", &mut first_uses))
             .collect()
     });
 }
@@ -209,19 +247,14 @@ fn scenario_keys() {
     let files = [
         "sim/src/scenario/file/keys.rs",
         "sim/src/scenario/file/expect.rs",
-        "gateway-plugin/router/src/tuning.rs",
     ];
     let source = files.map(read).concat();
-    let tuning = serde_json::to_value(covey_router::Tuning::DEFAULT).unwrap();
     check("scenario-keys.md", |part| {
         let (name, prefix) = part.split_once(' ').unwrap_or((part, ""));
         let rows = fields(&source, name).into_iter().map(|(key, doc)| {
             assert_ne!(doc, "", "{prefix}{key} needs a doc comment");
             let (meaning, default) = doc.split_once(" Default: ").unwrap_or((&doc, "none"));
-            let default = match name {
-                "Tuning" => tuning[key].to_string(),
-                _ => default.trim_end_matches('.').to_owned(),
-            };
+            let default = default.trim_end_matches('.').to_owned();
             [format!("`{prefix}{key}`"), default, meaning.to_owned()]
         });
         table(["key", "default", "meaning"], rows)
