@@ -1,4 +1,4 @@
-//! Microbenchmarks for Covey's prefix index and router. `gateway-plugin/docs/index-cost.md` explains the results.
+//! Microbenchmarks for Covey's prefix index and router. `benches/README.md` explains the results.
 //!
 //! Updates take the production path through a mesh node and the read index (see [`gateway`]). A baseline index can
 //! implement [`subject::Subject`] to run the same workload in interleaved rounds.

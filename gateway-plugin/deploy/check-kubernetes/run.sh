@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs Kubernetes into target/tools and runs check.py. The check runs in private Linux namespaces, so it leaves no
-# processes, addresses or mounts behind.
+# processes, addresses or mounts behind. Unlike kind, it needs neither a container engine nor a registry.
 #
 # Environment variables:
 #   IMAGE  The gateway image, in buildah's storage. By default, `make image` builds it.

@@ -1,4 +1,4 @@
-"""Prints the licences of all code in the static binaries.
+"""Prints the licences of all code in the static binaries. cargo-about would cover neither glibc nor npm packages.
 
 Usage, from the repository root: licenses.py TARGET FEATURES
 """

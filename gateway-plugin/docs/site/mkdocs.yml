@@ -9,6 +9,7 @@ validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn
 not_in_nav: source/
 extra_css: [style.css]
 
+# Material is maintained until May 2027. The site avoids plugins, to ease the move to its successor, Zensical.
 theme:
   name: material
   font: false                     # The site makes no requests to other hosts.
@@ -43,35 +44,32 @@ nav:
       - A laptop with llama.cpp: start-llama-cpp.md
       - vLLM: start-vllm.md
       - Kubernetes: kubernetes.md
+  - Use:
+      - mesh-mode.md
+      - dashboard.md
+      - simulate-the-network.md
   - Concepts:
-      - request.md
+      - policy.md
       - Coverage and convergence: coverage.md
       - overload.md
+      - failures.md
+  - Set up:
+      - gateways.md
+      - gateway-resources.md
+      - engines.md
       - models.md
-      - policy.md
-  - Tasks:
-      - replay-logs.md
-      - size-a-fleet.md
-      - update-engines.md
-      - latency.md
       - teams.md
       - zones.md
-      - Benchmark with AIPerf: aiperf.md
-  - Operate:
-      - gateways.md
-      - engines.md
-      - operations.md
-      - health.md
-      - failures.md
       - autoscaling.md
-      - gateway-resources.md
+  - Operate:
+      - operations.md
+      - update-engines.md
       - upgrade.md
       - restart.md
       - troubleshooting.md
       - runbook.md
   - Integrate:
       - Client compatibility: clients.md
-      - keep-your-gateway.md
       - Sidecar: sidecar.md
       - Envoy: envoy.md
       - Inside SMG: smg.md
@@ -79,9 +77,11 @@ nav:
   - Evaluate:
       - benchmarks.md
       - simulator.md
-      - simulate-the-network.md
+      - replay-logs.md
+      - size-a-fleet.md
       - calibrate.md
       - accuracy.md
+      - Benchmark with AIPerf: aiperf.md
       - limitations.md
       - Security: security.md
   - Reference:
@@ -91,11 +91,7 @@ nav:
       - Metrics: metrics.md
       - Scenario keys: scenario-keys.md
   - Project:
-      - contributing.md
-      - changelog.md
-  - Internals:
       - architecture.md
       - protocol.md
-      - controllers.md
-      - design-notes.md
-      - index-cost.md
+      - contributing.md
+      - changelog.md

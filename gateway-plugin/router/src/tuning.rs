@@ -1,7 +1,29 @@
 //! [`Tuning`] holds the scoring and admission control parameters, whose values were chosen by simulation.
 //!
 //! Gateways always use the defaults. A scenario can override them in its `[tuning]` table to measure what each rule
-//! contributes (see `docs/controllers.md`). A weight of 0 disables its rule.
+//! contributes. A weight of 0 disables its rule.
+//!
+//! For an ablation study, run a scenario with and without one rule, as in `covey-sim run FILE --set
+//! tuning.moved_weight=6,0`. These files in `sim/scenarios` show why the rules exist:
+//!
+//! | Scenario | Values that each disable one rule |
+//! |---|---|
+//! | `rules/busy.toml` | `stream_weight=0`, `moved_weight=0`, `estimates_progress=false` |
+//! | `rules/few-slots.toml` | `busy_weight=0`, `short_samples_max=0` |
+//! | `rules/added-worker.toml` | `repaying_factor=0` |
+//! | `rules/slow-worker.toml` | `slowness_max=1` |
+//! | `rules/mixed-lengths.toml` | `evicted_weight=0`, `uncached_weight=1` |
+//! | `rules/partition.toml` | `fallback_factor=0`, `counts_external_load=false` |
+//! | `rules/overload.toml` | `admitted_share=1`, `pinned_share=99` |
+//! | `rules/overload.toml` with 80 clients | `cache_price=0.01` |
+//! | `rules/overload.toml` with 400 clients and 11 s pauses | `held_cache_price=1`, `gain_min=0` |
+//! | `benchmarks/overload/prefill.toml` | `estimates_decoding=false`, `peak_share=0` |
+//! | `benchmarks/overload/hybrid.toml` | `budget_gain=0` |
+//! | `admission/external-kv-store.toml` | `batch_weight=0` |
+//! | `admission/side-calls.toml` | `cheap_share=0` |
+//!
+//! `reserve_cost` and `engine_wait_ms` matter only with several tenants, as in `benchmarks/keys/flood.toml`.
+//! `doubted_share` is a safeguard that upholds I13: enabling a tokenizer or KV events never costs cache hits.
 
 use serde::{Deserialize, Serialize};
 

@@ -49,7 +49,7 @@ const KEEPING_UP_GOODPUT: f64 = 0.995;
 /// This constant and [`BYTES_PER_LOG_BYTE`] are fitted to two real gateways. With 70,000 to 200,000 blocks and 0.7 to
 /// 2.5 MB of retained operations, they used 40 to 53 MiB, and the estimate was accurate to 2 MiB.
 const BASE_BYTES: u64 = 35 << 20;
-/// Replica and index memory per cached block (see the `fleet_rss*` rows in `docs/index-cost.md`).
+/// Replica and index memory per cached block (see the `fleet_rss*` rows of `make bench`).
 const BYTES_PER_BLOCK: u64 = 12;
 /// Memory per encoded byte in the operation logs.
 const BYTES_PER_LOG_BYTE: u64 = 6;

@@ -3,6 +3,9 @@
 //! Requests are counted per *subject*: a pool (the workers of one model), a tenant within a pool, or a worker. A batch
 //! has a fixed maximum size (I9: memory and messages are bounded). A subject that does not fit keeps accumulating until
 //! a later batch, so its counts are delayed but not lost.
+//!
+//! Batches contain deltas. With cumulative counters, every gateway would have to store a row for each combination of
+//! gateway and worker.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

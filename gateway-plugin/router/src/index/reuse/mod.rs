@@ -9,6 +9,17 @@
 //! worth evaluating, 64 workers at a time (`marks`, `lookup`).
 //!
 //! The special cases for EAGLE speculative decoding are omitted, because vLLM 0.35 removed them.
+//!
+//! The prediction is also knowingly inexact in these rare cases, which `docs/engines.md` leaves out:
+//!
+//! | Case | Prediction |
+//! |---|---|
+//! | A hybrid model's decode worker, whose first events may describe only full attention | May be too high until the worker has generated a block. |
+//! | `blocks_per_chunk` greater than 1 | Up to one chunk too high. With default events, host memory is not counted for the first 16 chunks. |
+//! | `/reset_prefix_cache?reset_external=true` | Too high for host memory and storage, until the engine offloads one of their blocks again. |
+//! | `prefix_match_unit`, or a prompt whose last block is in host memory | Up to one block too low. |
+//! | A model without full attention, or with more than 64 lanes | Based on placements, because the event data stays incomplete. |
+//! | More than 32 workers with a window or checkpoint equally far into the prompt | May overlook the best worker. |
 
 mod lanes;
 mod lookup;
