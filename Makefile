@@ -86,8 +86,8 @@ verify: lint ## Also check features, rustdoc, dependencies and licences
 reference: cargo ## Regenerate the reference pages for settings, commands, metrics and scenario keys
 	@COVEY_WRITE_GOLDEN=1 $(TEST) --tests -- reference::
 
-figures: release ## Regenerate the simulated tables and charts in the documentation
-	@.ci/install gpu-data -- python3 -B benches/figures --simulator $(SIM) $(ARGS)
+figures: release ## Regenerate the simulated tables and charts in the documentation (TRACES=FOLDER)
+	@.ci/install gpu-data -- python3 -B benches/figures --simulator $(SIM) --traces "$(or $(TRACES),traces)" $(ARGS)
 
 ##@ Packages
 

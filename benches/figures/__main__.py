@@ -13,14 +13,15 @@ from pathlib import Path
 import accuracy
 import benchmarks
 import pages
-from simulator import SimulationError, Simulator
+import recorded
+from simulator import MissingTrace, SimulationError, Simulator
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "gateway-plugin/docs"
 PAGES = [ROOT / "README.md", DOCS / "benchmarks.md", DOCS / "accuracy.md", DOCS / "zones.md"]
 
 # Each figure is a function that takes a `Simulator` and returns a `pages.Figure`.
-FIGURES = benchmarks.FIGURES | accuracy.FIGURES
+FIGURES = recorded.FIGURES | benchmarks.FIGURES | accuracy.FIGURES
 # These figures take as long as all others together, so they are regenerated only by name.
 ON_REQUEST = {"published", "zones"}
 
@@ -29,6 +30,7 @@ def parse_options():
     parser = argparse.ArgumentParser(prog="figures", description=__doc__, epilog=f"Figures: {', '.join(FIGURES)}")
     parser.add_argument("names", nargs="*", help="regenerate only the figures whose name contains one of these strings")
     parser.add_argument("--simulator", default="covey-sim", help="path of covey-sim")
+    parser.add_argument("--traces", type=Path, default=Path("traces"), help="folder with the recorded traffic")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="number of simulations to run at a time")
     parser.add_argument("--check", action="store_true", help="write nothing, and fail if a file is out of date")
     options = parser.parse_args()
@@ -39,14 +41,26 @@ def parse_options():
     return options
 
 
+def generate_or_skip(name, simulator):
+    """Returns a figure, or None if its trace is missing."""
+    try:
+        return FIGURES[name](simulator)
+    except MissingTrace as error:
+        advice = "download it as gateway-plugin/docs/benchmarks.md describes, and set TRACES to its folder"
+        sys.stderr.write(f"Skipping {name}: {error}; {advice}.\n")
+        return None
+
+
 def generate(names, simulator):
     """Returns the figures by name. Each has its own thread, so that all simulations are queued at the start."""
     with ThreadPoolExecutor(len(names)) as executor:
-        pending = {executor.submit(FIGURES[name], simulator): name for name in names}
+        pending = {executor.submit(generate_or_skip, name, simulator): name for name in names}
         try:
-            return {pending[future]: future.result() for future in as_completed(pending)}
+            figures = {pending[future]: future.result() for future in as_completed(pending)}
         finally:
             simulator.close()
+
+    return {name: figure for name, figure in figures.items() if figure}
 
 
 def outdated_files(figures):
@@ -72,10 +86,10 @@ def main():
         names = [name for name in FIGURES if any(text in name for text in options.names)]
     pages.check_markers(PAGES, known=FIGURES, required=names)
 
-    figures = generate(names, Simulator(options.simulator, options.jobs))
+    figures = generate(names, Simulator(options.simulator, options.jobs, options.traces.expanduser()))
     outdated = outdated_files(figures)
     if not outdated:
-        print("The figures are up to date.")
+        print(f"{len(figures)} of {len(names)} figures were checked, and are up to date.")
         return
 
     listing = ", ".join(sorted(str(path.relative_to(ROOT)) for path in outdated))

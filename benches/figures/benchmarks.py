@@ -6,7 +6,7 @@ Each figure starts all of its simulations before it reads a result, so that they
 from functools import partial
 
 import charts
-from pages import Chart, Figure, percent, rate, seconds, table
+from pages import Chart, Figure, duration, percent, rate, seconds, table
 
 HIT_RATE_SCENARIO = "benchmarks/published-agents.toml"
 HIT_RATE = "followup_cache_hit_rate"
@@ -82,6 +82,7 @@ COLUMNS = {
     "Goodput": lambda run: percent(run["goodput_ratio"]),
     "Median TTFT": lambda run: seconds(run["ttft_median_s"]),
     "p99 TTFT": lambda run: seconds(run["ttft_p99_s"]),
+    "Task time": lambda run: duration(run["task_time_median_s"]),
     "Failed requests": lambda run: percent(run["errors"] / run["requests"]),
 }
 
@@ -102,25 +103,6 @@ def hit_rate_chart(simulator):
         f"the mesh, {percent(hashing[-1])} with prefix hashing, and {percent(no_mesh[-1])} without the mesh"
     )
     return Chart("hit-rate.svg", alt_text, partial(charts.hit_rate, GATEWAYS, mesh, hashing, no_mesh))
-
-
-def readme_hit_rate(simulator):
-    chart = hit_rate_chart(simulator)
-    single = run_gateways(simulator, "covey", gateways=1)[HIT_RATE]
-    mesh = run_gateways(simulator, "covey")
-    no_mesh = run_gateways(simulator, "no-mesh")
-    slowdown = no_mesh["ttft_mean_s"] / mesh["ttft_mean_s"]
-    hashing = run_gateways(simulator, "hash", *STRICT_HASHING)[HIT_RATE]
-
-    text = (
-        f"In a simulation of agents that send no session IDs, with admission control off, follow-up turns have a "
-        f"cache hit rate of "
-        f"{percent(single)} with one gateway, and **{percent(mesh[HIT_RATE])} with a mesh of {GATEWAYS[-1]}**.\n"
-        f"Independent gateways fall to {percent(no_mesh[HIT_RATE])}, and their mean time to first token is "
-        f"{slowdown:.0f} times as long.\nPrefix hashing reaches {percent(hashing)} "
-        f"if it [ignores the workers' load](gateway-plugin/docs/benchmarks.md#hit-rate-across-gateways)."
-    )
-    return Figure(text, chart)
 
 
 def readme_loss(simulator):
@@ -217,35 +199,29 @@ def throughput_chart(simulator):
 
 
 def readme_overload(simulator):
-    overload = compare_agents(simulator, OVERLOAD_AGENTS)
-    workloads = compare_workloads(simulator)
-    chart = throughput_chart(simulator)
+    comparison = compare_agents(simulator, OVERLOAD_AGENTS)
 
-    covey = overload.covey
-    baseline = overload.baseline
-    gains = [comparison.gain for comparison in workloads.values()]
-    text = (
-        f"With {OVERLOAD_AGENTS} simulated agents that send session IDs, Covey has "
-        f"**{overload.gain:.1f} times the throughput** of sticky sessions (a stick table).\n"
-        f"The median time to first token is {seconds(covey['ttft_median_s'])} instead of "
-        f"{seconds(baseline['ttft_median_s'])}, but the p99 is {seconds(covey['ttft_p99_s'])} instead of "
-        f"{seconds(baseline['ttft_p99_s'])}, because new conversations wait.\n"
-        f"The gain ranges from {min(gains):.1f} to {max(gains):.1f} times, "
-        f"[depending on the workload](gateway-plugin/docs/benchmarks.md#how-the-gain-depends-on-the-workload)."
-    )
-    return Figure(text, chart)
+    columns = {
+        "Requests per second": lambda run: f"{run[THROUGHPUT]:.1f}",
+        "Median time to first token": lambda run: duration(run["ttft_median_s"]),
+        "p99": lambda run: duration(run["ttft_p99_s"]),
+        "Median time to finish a task": COLUMNS["Task time"],
+    }
+    runs = {"Covey with admission control": comparison.covey, "Stick table": comparison.baseline}
+    rows = [[name, *(show(run) for show in columns.values())] for name, run in runs.items()]
+    return Figure(table(["", *columns], rows))
 
 
 def overload(simulator):
     chart = throughput_chart(simulator)
 
-    columns = ["Requests/s", "Goodput", "Median TTFT", "p99 TTFT"]
+    columns = ["Requests/s", "Goodput", "Median TTFT", "p99 TTFT", "Task time"]
     rows = [[agents, *compare_agents(simulator, agents).cells(columns)] for agents in (80, 100, 120, OVERLOAD_AGENTS)]
     return Figure(table(["Agents", *columns], rows), chart)
 
 
 def overload_workloads(simulator):
-    columns = ["Requests/s", "Goodput", "p99 TTFT"]
+    columns = ["Requests/s", "Goodput", "p99 TTFT", "Task time"]
     rows = [
         [name, f"{comparison.gain:.1f}×", *comparison.cells(columns)]
         for name, comparison in compare_workloads(simulator).items()
@@ -355,13 +331,12 @@ def losses(simulator):
         "Impatient clients, `queue_timeout` of 5 s": compare(impatient, "limits.queue_timeout=5s"),
     }
 
-    columns = ["Requests/s", "Goodput", "p99 TTFT", "Failed requests"]
+    columns = ["Requests/s", "Goodput", "p99 TTFT", "Task time", "Failed requests"]
     rows = [[name, len(case.covey.results["runs"]), *case.cells(columns)] for name, case in cases.items()]
     return Figure(table(["Case", "Seeds", *columns], rows))
 
 
 FIGURES = {
-    "readme-hit-rate": readme_hit_rate,
     "readme-loss": readme_loss,
     "readme-overload": readme_overload,
     "hit-rate": hit_rate,

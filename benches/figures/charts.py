@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import matplotlib
 from matplotlib.figure import Figure
 
-from pages import percent, rate
+from pages import duration, percent, rate
 
 # The palette of the documentation's diagrams, and the replacement for each colour in a dark theme.
 PAGE = "#ffffff"
@@ -101,6 +101,37 @@ def draw_lines(axes, positions, lines, format_value):
         label = f"{line.name}: {format_value(line.values[-1])}"
         axes.text(1.01, height, label, color=line.color, fontsize=11, fontweight="bold", transform=axes.transAxes)
         axes.text(1.01, height - 0.068, line.description, color=GREY, fontsize=9, transform=axes.transAxes)
+
+
+def methods(labels, ttfts_s, hit_rates):
+    """Draws two bar charts side by side, with a row for each routing method. The first method is highlighted."""
+    figure = Figure(figsize=(8.4, 3.6))
+    figure.text(0.025, 0.905, "Recorded Claude Code sessions through four gateways", fontsize=13, fontweight="bold")
+    subtitle = "Simulated engines: 24 sessions at a time on eight H100 workers. Default settings, mean of five seeds."
+    figure.text(0.025, 0.835, subtitle, color=GREY)
+
+    ttft_axes = figure.add_axes((0.3, 0.04, 0.33, 0.66))
+    draw_bars(ttft_axes, "Mean time to first token", ttfts_s, duration)
+    hit_rate_axes = figure.add_axes((0.66, 0.04, 0.33, 0.66))
+    draw_bars(hit_rate_axes, "Cache hit rate", hit_rates, lambda ratio: percent(ratio, 1))
+
+    ttft_axes.set_yticks(range(len(labels)), labels, color=INK)
+    ttft_axes.get_yticklabels()[0].set(color=BLUE, fontweight="bold")
+    return to_svg(figure)
+
+
+def draw_bars(axes, title, values, format_value):
+    """Draws horizontal bars from top to bottom, and writes each value at the end of its bar."""
+    colors = [BLUE] + [GREY] * (len(values) - 1)
+    bars = axes.barh(range(len(values)), values, height=0.56, color=colors)
+    value_labels = axes.bar_label(bars, [format_value(value) for value in values], padding=5)
+    value_labels[0].set(color=BLUE, fontweight="bold")
+
+    axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
+    axes.set(xlim=(0, 1.32 * max(values)), xticks=[], yticks=[])
+    axes.invert_yaxis()
+    axes.spines["bottom"].set_visible(False)
+    axes.tick_params(length=0, pad=8)
 
 
 def hit_rate(gateways, mesh, hashing, no_mesh):

@@ -90,7 +90,7 @@ def render(page, figures, image_folder):
         if not figure:
             continue
 
-        content = [figure.text]
+        content = [figure.text] if figure.text else []
         if figure.chart:
             link = os.path.relpath(image_folder / figure.chart.file_name, page.parent)
             content = [f"![{figure.chart.alt_text}]({link})", "", *content]
@@ -113,6 +113,15 @@ def seconds(value):
     if value < 0.1:
         return f"{1_000 * value:.0f} ms"
     return f"{value:.1f} s" if value < 10 else f"{value:.0f} s"
+
+
+def duration(value):
+    """Formats seconds with the same digits as `covey-sim`, so that readers find the number in its output."""
+    if value < 0.9995:
+        return f"{1_000 * value:.0f} ms"
+    if value < 9.995:
+        return f"{value:.2f} s"
+    return f"{value:.1f} s" if value < 600 else f"{value / 60:.0f} min"
 
 
 def rate(per_s):

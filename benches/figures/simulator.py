@@ -16,6 +16,10 @@ class SimulationError(Exception):
     """A simulation could not run, or its results must not be published."""
 
 
+class MissingTrace(Exception):
+    """A figure needs a trace that the user has not downloaded."""
+
+
 @dataclass
 class Run:
     """A simulation of one routing method. Reading a result waits until the simulation has finished."""
@@ -30,6 +34,10 @@ class Run:
         """Returns a metric of the whole run, as the mean over the seeds."""
         return self.results["mean"]["whole"][metric]
 
+    def by_seed(self, metric):
+        """Returns a metric of the whole run for each seed."""
+        return [run["whole"][metric] for run in self.results["runs"]]
+
     @property
     def fault(self):
         """The metrics for the time of the scenario's only fault."""
@@ -41,16 +49,27 @@ class Run:
 
 
 class Simulator:
-    def __init__(self, program, jobs):
+    def __init__(self, program, jobs, traces):
         self.program = program
+        self.traces = traces
         self.executor = ThreadPoolExecutor(jobs)
         self.lock = threading.Lock()
         self.futures = {}
         self.finished = 0
 
-    def run(self, scenario, method, *settings):
+    def find_trace(self, names):
+        """Returns the first of these paths that exists in the folder of traces."""
+        for name in names:
+            if (self.traces / name).exists():
+                return self.traces / name
+        raise MissingTrace(f"{self.traces / names[0]} does not exist")
+
+    def run(self, scenario, method, *settings, trace=None):
         """Starts `covey-sim run`. Each setting has the form KEY=VALUE."""
         options = [f"--set={setting}" for setting in (f"compare={method}", *settings)]
+        if trace:
+            options.append(f"--trace={trace}")
+
         command = (self.program, "run", str(SCENARIOS / scenario), *options, "--json")
         return Run(self._start(command, " ".join([scenario, method, *settings])))
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use covey_crdt::limits::BLOCK_UNITS_MAX;
 use covey_status::trace::VERSION;
 
 use super::generate::TOKENS_MAX;
@@ -14,7 +15,8 @@ pub(super) const LINE_MIB_MAX: usize = 32;
 const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd or gzip: \
     OpenAI-style request bodies with a `timestamp`, LiteLLM's standard logging payload, the output of `covey trace`, or \
     requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`. \
-    It can also be a CSV file with a header such as `timestamp,prompt_tokens,output_tokens`";
+    It can also be a CSV file with a header such as `timestamp,prompt_tokens,output_tokens`, \
+    or a folder or tar archive with WEKA's Claude Code sessions";
 
 /// A trace cannot be used. The message identifies the file, and the line if a single line is at fault.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +34,17 @@ impl TraceError {
             path: path.to_owned(),
             line: None,
             problem,
+        }
+    }
+
+    /// Creates an error from parsing a whole file as JSON.
+    pub(super) fn in_json_file(path: &Path, error: serde_json::Error) -> Self {
+        if error.is_io() {
+            return Self::new(path, TraceProblem::Io(error.into()));
+        }
+        Self {
+            line: Some(error.line()),
+            ..Self::new(path, TraceProblem::Json(error))
         }
     }
 
@@ -87,15 +100,26 @@ pub(super) enum TraceProblem {
         "no block size fits: `hash_ids` must have one ID for each block of `input_length` tokens"
     )]
     UnknownBlockSize,
-    #[error("`input_length` and `output_length` must be at most {TOKENS_MAX} tokens")]
+    #[error("a prompt or a response is too long; each can have at most {TOKENS_MAX} tokens")]
     RequestTooLong,
+    #[error(
+        "it has no sessions. A folder or an archive must contain the JSON files from `traces` in \
+         https://github.com/callanjfox/kv-cache-tester. For any other format, pass the file itself"
+    )]
+    NoSessions,
+    #[error(
+        "`block_size` is {found}, but it must be the same in all sessions, and between 2 and {BLOCK_UNITS_MAX}"
+    )]
+    InvalidBlockSize { found: u32 },
+    #[error("a request has no `in`, which is the length of its prompt in tokens")]
+    NoPromptLength,
 }
 
 fn line_prefix(line: Option<usize>) -> String {
     line.map_or_else(String::new, |line| format!("line {line}: "))
 }
 
-/// Formats a JSON error without its line number, which is always 1 because lines are parsed separately.
+/// Formats a JSON error without its line number, which [`TraceError`] shows.
 fn describe_json_error(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let message = text

@@ -13,7 +13,7 @@ use super::error::{LINE_MIB_MAX, TraceError, TraceProblem};
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Some Windows tools write this at the start of a UTF-8 file.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const LINE_BYTES_MAX: usize = LINE_MIB_MAX << 20;
 
 /// A streaming reader that parses one line at a time and skips blank lines.
@@ -35,7 +35,12 @@ impl<'a> Lines<'a> {
     pub(super) fn open(path: &'a Path) -> Result<Self, TraceError> {
         let reader = open_decompressed(path)
             .map_err(|error| TraceError::new(path, TraceProblem::Io(error)))?;
-        Ok(Self {
+        Ok(Self::new(path, reader))
+    }
+
+    /// Reads from `reader`, which has the decompressed content of the file at `path`.
+    pub(super) fn new(path: &'a Path, reader: Box<dyn BufRead>) -> Self {
+        Self {
             path,
             reader,
             line: Vec::new(),
@@ -43,7 +48,7 @@ impl<'a> Lines<'a> {
             bytes_read: 0,
             is_put_back: false,
             is_truncated: false,
-        })
+        }
     }
 
     /// Parses the next non-blank line. Returns `None` at the end of the file, or if the last line is cut off.
@@ -137,7 +142,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, TraceErro
 }
 
 /// Opens a file, and decompresses it on the fly if necessary.
-fn open_decompressed(path: &Path) -> io::Result<Box<dyn BufRead>> {
+pub(super) fn open_decompressed(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::new(File::open(path)?);
     if file.fill_buf()?.starts_with(&ZSTD_MAGIC) {
         return Ok(Box::new(BufReader::new(zstd::Decoder::with_buffer(file)?)));

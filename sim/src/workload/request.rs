@@ -62,6 +62,11 @@ pub enum RequestRole {
 }
 
 impl ClientRequest {
+    /// Returns how much of the model's context the prompt and the response take together, in tokens.
+    pub(super) fn context_tokens(&self) -> u64 {
+        u64::from(self.prompt_tokens) + u64::from(self.output_tokens)
+    }
+
     /// Converts the request to an engine job. `request_number` makes the tokens beyond [`Self::blocks`] unique.
     #[must_use]
     pub fn job(&self, request_number: u64, block_tokens: u32) -> Job {

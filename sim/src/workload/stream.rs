@@ -208,7 +208,7 @@ impl SessionStream {
         if let Some(trace) = self.traffic.trace()
             && self.starts.is_empty()
         {
-            self.starts = trace.starts(copies, &mut self.random);
+            self.starts = trace.starts(copies, self.traffic.context_tokens_max, &mut self.random);
             self.passes += 1;
         }
     }
@@ -257,7 +257,7 @@ impl SessionStream {
         let tokens_max = self.traffic.context_tokens_max;
         let fitting_turns = turns
             .iter()
-            .take_while(|turn| u64::from(turn.prompt_tokens + turn.output_tokens) <= tokens_max)
+            .take_while(|turn| turn.context_tokens() <= tokens_max)
             .count();
         turns.truncate(fitting_turns.max(1));
         self.remap_ids(turns, replay_salt);

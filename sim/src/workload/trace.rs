@@ -1,6 +1,6 @@
-//! Loads a trace: a JSON Lines or CSV file of recorded requests for the simulator to replay.
+//! Loads a trace: recorded requests for the simulator to replay.
 //!
-//! The format is detected from the first line. Each submodule converts one format to requests with block IDs.
+//! The format is detected from the start of the file. Each submodule converts one format to requests with block IDs.
 
 mod covey;
 mod log;
@@ -8,8 +8,10 @@ mod mooncake;
 #[cfg(test)]
 mod tests;
 mod text;
+mod weka;
 
 use std::collections::{HashMap, HashSet};
+use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,9 +20,12 @@ use serde_json::Value;
 
 use super::error::{TraceError, TraceProblem};
 use super::generate::TOKENS_MAX;
-use super::lines::Lines;
+use super::lines::{Lines, open_decompressed};
 use super::{ClientRequest, Requests};
 use crate::kernel::Random;
+
+/// The period over which sessions without start times are spread, which gives each seed its own order.
+const UNKNOWN_START_US_MAX: u64 = 1_000_000;
 
 /// Recorded requests, grouped into sessions. A trace serializes as its path, and deserializing it reads the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,13 +38,23 @@ pub struct Trace {
     /// Each session's request indices. A request without a session ID forms a session by itself.
     sessions: Arc<[Vec<usize>]>,
     warnings: Vec<String>,
-    /// Whether the timestamps have microsecond resolution.
-    is_precise: bool,
+    start_times: StartTimes,
+}
+
+/// What a trace records about when its sessions started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StartTimes {
+    /// Timestamps have microsecond resolution.
+    Precise,
+    /// Many requests can share a timestamp.
+    Coarse,
+    /// The trace has only the pauses within each session.
+    Unknown,
 }
 
 impl Trace {
-    /// Reads a request log, `covey trace` output, a Mooncake or CSV trace, or recorded prompt texts. The file may be
-    /// compressed with zstd or gzip.
+    /// Reads a request log, `covey trace` output, a Mooncake or CSV trace, recorded prompt texts, or WEKA's sessions.
+    /// The file may be compressed with zstd or gzip. WEKA's sessions can also be a folder or a tar archive.
     ///
     /// # Errors
     /// Fails if the file cannot be read, is malformed, or has no successful requests.
@@ -49,31 +64,15 @@ impl Trace {
 
     /// Like [`Self::read`], with options for request logs.
     pub(crate) fn read_with(path: &Path, options: ReadOptions<'_>) -> Result<Self, TraceError> {
-        let mut lines = Lines::open(path)?;
-        if !lines.advance()? {
-            return Err(lines.file_error(TraceProblem::Empty));
-        }
-        let format = Format::detect(path, lines.current().unwrap_or_default());
-        lines.put_back();
-
-        if options.model.is_some() && !matches!(format, Format::Log | Format::Csv) {
-            return Err(lines.file_error(TraceProblem::ModelNotSelectable));
-        }
-
         let mut warnings = Vec::new();
-        let mut requests = match format {
-            Format::Covey => covey::read(&mut lines, &mut warnings)?,
-            Format::Mooncake => mooncake::read(&mut lines, &mut warnings)?,
-            Format::Text => text::read(&mut lines, &mut warnings)?,
-            Format::Csv => log::table::read(&mut lines, options, &mut warnings)?,
-            Format::Log => log::read(&mut lines, options, &mut warnings)?,
+        let (mut requests, start_times) = if path.is_dir() {
+            let requests = weka::read_folder(path, options, &mut warnings)?;
+            (requests, StartTimes::Unknown)
+        } else {
+            read_file(path, options, &mut warnings)?
         };
-
         if requests.list.is_empty() {
-            return Err(lines.file_error(TraceProblem::NoRequests));
-        }
-        if lines.is_truncated {
-            warnings.push("the last line is incomplete and was skipped".to_owned());
+            return Err(TraceError::new(path, TraceProblem::NoRequests));
         }
 
         normalize_times(&mut requests.list);
@@ -83,8 +82,22 @@ impl Trace {
             model: options.model.map(str::to_owned),
             requests: Arc::new(requests),
             warnings,
-            is_precise: format != Format::Mooncake,
+            start_times,
         })
+    }
+
+    /// Returns whether the trace records when its sessions started. If not, the scenario must provide the load.
+    pub(crate) fn has_start_times(&self) -> bool {
+        self.start_times != StartTimes::Unknown
+    }
+
+    /// Returns the length in tokens of the shortest first turn, including its response.
+    pub(crate) fn shortest_first_turn(&self) -> u64 {
+        let first_turns = self.sessions.iter().map(|turns| turns[0]);
+        first_turns
+            .map(|index| self.requests.list[index].context_tokens())
+            .min()
+            .unwrap_or(0)
     }
 
     /// Returns warnings about missing or skipped requests, and about assumptions made while reading the file.
@@ -149,22 +162,23 @@ impl Trace {
             .collect()
     }
 
-    /// Schedules every session in each simultaneous copy of the trace. The result is in reverse chronological order, so
-    /// that the caller can pop the next start.
-    pub(super) fn starts(&self, copies: u64, random: &mut Random) -> Vec<Start> {
-        // Copies and coarse timestamps would create artificial bursts. Jitter spreads such starts over the time until
-        // the next recorded request.
-        let needs_jitter = copies > 1 || !self.is_precise;
-        let requests = &self.requests.list;
-
+    /// Schedules every session whose first turn fits into `context_tokens_max`, in each simultaneous copy of the trace.
+    /// The result is in reverse chronological order, so that the caller can pop the next start.
+    pub(super) fn starts(
+        &self,
+        copies: u64,
+        context_tokens_max: u64,
+        random: &mut Random,
+    ) -> Vec<Start> {
         let mut starts = Vec::new();
         for (session, turns) in self.sessions.iter().enumerate() {
-            let at_us = requests[turns[0]].at_us;
-            let next_index = requests.partition_point(|request| request.at_us <= at_us);
-            let jitter_us_max = match requests.get(next_index) {
-                Some(next) if needs_jitter => next.at_us - at_us,
-                _ => 0,
-            };
+            let first_turn = &self.requests.list[turns[0]];
+            if first_turn.context_tokens() > context_tokens_max {
+                continue;
+            }
+
+            let at_us = first_turn.at_us;
+            let jitter_us_max = self.jitter_us_max(at_us, copies);
             starts.extend((0..copies).map(|copy| Start {
                 at_us: at_us + random.below(jitter_us_max),
                 session,
@@ -174,6 +188,22 @@ impl Trace {
 
         starts.sort_by(|left, right| right.cmp(left));
         starts
+    }
+
+    /// Returns by how much a start at `at_us` may be delayed. Copies and coarse timestamps would create artificial
+    /// bursts, so such starts are spread over the time until the next recorded request.
+    fn jitter_us_max(&self, at_us: u64, copies: u64) -> u64 {
+        match self.start_times {
+            StartTimes::Unknown => UNKNOWN_START_US_MAX,
+            StartTimes::Precise if copies == 1 => 0,
+            StartTimes::Precise | StartTimes::Coarse => {
+                let requests = &self.requests.list;
+                let next_index = requests.partition_point(|request| request.at_us <= at_us);
+                requests
+                    .get(next_index)
+                    .map_or(0, |next| next.at_us - at_us)
+            }
+        }
     }
 }
 
@@ -202,6 +232,50 @@ impl ReadOptions<'_> {
     }
 }
 
+/// Detects a file's format, and reads its requests.
+fn read_file(
+    path: &Path,
+    options: ReadOptions<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<(Requests, StartTimes), TraceError> {
+    let unreadable = |error| TraceError::new(path, TraceProblem::Io(error));
+    let mut content = open_decompressed(path).map_err(unreadable)?;
+    if weka::is_recognized(content.fill_buf().map_err(unreadable)?) {
+        let requests = weka::read_file(path, content, options, warnings)?;
+        return Ok((requests, StartTimes::Unknown));
+    }
+
+    let mut lines = Lines::new(path, content);
+    if !lines.advance()? {
+        return Err(lines.file_error(TraceProblem::Empty));
+    }
+    let format = Format::detect(path, lines.current().unwrap_or_default());
+    lines.put_back();
+
+    if options.model.is_some() && !matches!(format, Format::Log | Format::Csv) {
+        return Err(lines.file_error(TraceProblem::ModelNotSelectable));
+    }
+
+    let requests = match format {
+        Format::Covey => covey::read(&mut lines, warnings)?,
+        Format::Mooncake => mooncake::read(&mut lines, warnings)?,
+        Format::Text => text::read(&mut lines, warnings)?,
+        Format::Csv => log::table::read(&mut lines, options, warnings)?,
+        Format::Log => log::read(&mut lines, options, warnings)?,
+    };
+    if lines.is_truncated {
+        warnings.push("the last line is incomplete and was skipped".to_owned());
+    }
+
+    let start_times = if format == Format::Mooncake {
+        StartTimes::Coarse
+    } else {
+        StartTimes::Precise
+    };
+    Ok((requests, start_times))
+}
+
+/// The formats that have one request per line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Format {
     Covey,

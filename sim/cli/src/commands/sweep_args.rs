@@ -21,8 +21,8 @@ pub(super) struct SweepArgs {
     /// Override a scenario key, such as workers=8. Give several values for a sweep: workload.sessions=10/s,20/s
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Replace the workload with recorded requests: a log of OpenAI-style requests or LiteLLM payloads in JSON Lines,
-    /// the output of `covey trace`, a Mooncake trace, or a CSV file of arrival times and lengths
+    /// Replace the workload with recorded requests: a log of OpenAI-style requests or LiteLLM payloads, the output of
+    /// `covey trace`, a Mooncake trace, WEKA's Claude Code sessions, or a CSV file of arrival times and lengths
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// Also write the results as an HTML page with charts

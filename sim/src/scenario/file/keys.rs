@@ -174,9 +174,10 @@ pub(super) struct WorkloadKeys {
     pub(super) turns: Option<Value>,
     /// Think time between a response and the next turn. Default: `{ mean = "1.5s" }`.
     pub(super) pause: Option<Value>,
-    /// Caps the pauses in both recorded and generated sessions. Default: one day.
+    /// Caps the pauses in both recorded and generated sessions. Default: one day, or `"5m"` for WEKA's sessions.
     pub(super) max_pause: Option<Time>,
-    /// The context limit. A session ends before any turn that would exceed it.
+    /// The context limit. A session ends before any turn that would exceed it. A recorded one is skipped if its first
+    /// turn does.
     pub(super) max_context_tokens: Option<u64>,
     /// Turns each session into a group of this many [rollouts](#rollout-groups), which start together with the same
     /// prompt. `sessions`, `clients` and `total_sessions` then count groups. Default: `1`.

@@ -200,6 +200,51 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
 }
 
 #[test]
+fn sessions_without_start_times_run_in_a_closed_loop_and_within_the_context_limit() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for (name, tokens) in [("short.json", 100), ("long.json", 900)] {
+        let request = format!(r#"{{"t": 0, "in": {tokens}, "out": 1, "hash_ids": [1]}}"#);
+        let session = format!(r#"{{"block_size": 64, "requests": [{request}]}}"#);
+        std::fs::write(folder.path().join(name), session).expect("a file");
+    }
+    let traffic = |text: &str| {
+        let overrides = Overrides {
+            trace: Some(folder.path()),
+            ..Overrides::default()
+        };
+        Scenario::parse(text, Path::new(""), overrides)
+            .map(|scenario| scenario.plan.traffic()[0].clone())
+    };
+
+    for (text, clients) in [
+        ("workers = 3", 6),
+        (
+            "workers = 3\nworkload = { kind = 'chat', sessions = '9/s' }",
+            6,
+        ),
+        ("workload.clients = 5", 5),
+    ] {
+        let expected = Arrivals::Clients {
+            clients,
+            total: None,
+        };
+        assert_eq!(traffic(text).expect(text).arrivals, expected);
+    }
+
+    let limited = traffic("workload.max_context_tokens = 500").expect("a workload");
+    let sessions = crate::workload::SessionStream::new(limited, 0, 1, 64).advance(1 << 30, 1.0);
+    assert!(sessions.len() > 2);
+    assert!(
+        sessions
+            .iter()
+            .all(|session| session.turns[0].prompt_tokens == 100)
+    );
+
+    let error = traffic("workload.max_context_tokens = 50").expect_err("no session fits");
+    assert!(error.to_string().contains("101"), "{error}");
+}
+
+#[test]
 fn a_quick_run_keeps_the_load_of_each_worker_and_the_share_that_fails() {
     let scenario = Scenario::parse(FLEET, Path::new(""), QUICK).expect("a valid test");
     assert_eq!((scenario.plan.nodes, scenario.plan.workers), (8, 24));

@@ -24,6 +24,10 @@ use crate::workload::{
 
 /// The default load. At this rate, the default engine spends about a third of its time on prefill.
 const SESSIONS_PER_S_PER_WORKER: f64 = 2.5;
+/// The default load for recorded sessions without start times. Their long contexts then take about half of the caches.
+const RECORDED_CLIENTS_PER_WORKER: usize = 2;
+/// The default `max_pause` for such sessions. Some pause for days, so that every client would soon be idle.
+const RECORDED_PAUSE_US_MAX: u64 = 300_000_000;
 /// The default token size. As with real code and JSON, it differs from the four bytes that gateways assume.
 const BYTES_PER_TOKEN: f64 = 3.6;
 /// The default fraction of sessions that stream their responses.
@@ -128,19 +132,34 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
 
     let client = client_plan(keys, context)?;
     let workers = workers_for(&client, context.groups);
-    let context_limit = keys.max_context_tokens.unwrap_or(TOKENS_MAX);
+    let default_pause_us_max = match &trace {
+        Some(trace) if !trace.has_start_times() => RECORDED_PAUSE_US_MAX,
+        _ => PAUSE_US_MAX,
+    };
 
     Ok(Traffic {
         name: keys.name.clone().unwrap_or(default_name),
-        arrivals: arrivals(keys, trace.is_some(), workers)?,
+        arrivals: arrivals(keys, trace.as_ref(), workers)?,
+        context_tokens_max: context_limit(keys, trace.as_ref())?,
         sessions: trace.map_or_else(|| Sessions::Generated(shape.into()), Sessions::Recorded),
         task,
         shares_clients: keys.share_clients == Some(true),
         load: load_profile(keys)?,
-        context_tokens_max: in_range("max_context_tokens", context_limit, 1, TOKENS_MAX)?,
-        pause_us_max: keys.max_pause.map_or(PAUSE_US_MAX, |pause| pause.us),
+        pause_us_max: keys
+            .max_pause
+            .map_or(default_pause_us_max, |pause| pause.us),
         client,
     })
+}
+
+/// Validates `max_context_tokens`, which must leave a trace at least one session.
+fn context_limit(keys: &WorkloadKeys, trace: Option<&Trace>) -> Result<u64, KeyError> {
+    let Some(limit) = keys.max_context_tokens else {
+        return Ok(TOKENS_MAX);
+    };
+
+    let needed = trace.map_or(1, Trace::shortest_first_turn);
+    in_range("max_context_tokens", limit, needed, TOKENS_MAX)
 }
 
 /// Returns how many workers serve a client's model in its zone, or in the whole fleet if its zone has none.
@@ -159,13 +178,17 @@ fn workers_for(client: &ClientPlan, groups: &[GroupSize<'_>]) -> usize {
 
 /// Determines how sessions arrive: at a trace's recorded times, at a rate, or in a closed loop. The default rate is
 /// proportional to the `workers` that serve the workload.
-fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arrivals, KeyError> {
+fn arrivals(
+    keys: &WorkloadKeys,
+    trace: Option<&Trace>,
+    workers: usize,
+) -> Result<Arrivals, KeyError> {
     if keys.share_clients == Some(true) && keys.clients.is_none() {
         let problem = "only a closed loop has clients to share; add `clients`";
         return Err(KeyError::new("share_clients", problem));
     }
 
-    if has_trace && !overrides_trace_timing(keys) {
+    if trace.is_some_and(Trace::has_start_times) && !overrides_trace_timing(keys) {
         return Ok(Arrivals::Recorded {
             copies: in_range("copies", keys.copies.unwrap_or(1), 1, 1_000)?,
             speed: in_range("speed", keys.speed.unwrap_or(1.0), 0.001, 1_000.0)?,
@@ -178,7 +201,19 @@ fn arrivals(keys: &WorkloadKeys, has_trace: bool, workers: usize) -> Result<Arri
         ));
     }
 
-    match (keys.sessions, keys.clients, keys.total_sessions) {
+    // The rate for a preset's short sessions would not suit the recorded ones that `--trace` puts in their place.
+    let is_preset_replaced = trace.is_some() && keys.kind.is_some();
+    let rate = if is_preset_replaced {
+        None
+    } else {
+        keys.sessions
+    };
+
+    match (rate, keys.clients, keys.total_sessions) {
+        (None, None, None) if trace.is_some() => Ok(Arrivals::Clients {
+            clients: RECORDED_CLIENTS_PER_WORKER * workers,
+            total: None,
+        }),
         (rate, None, None) => {
             let rollouts = keys.rollouts.unwrap_or(1) as f64;
             let default_per_s = SESSIONS_PER_S_PER_WORKER * workers as f64 / rollouts;

@@ -127,7 +127,10 @@ fn errors_name_the_line_and_the_cause() {
         (&file([traced(Some(9), 1..2, 2.0, 9)]), "line 2: no earlier"),
         (&file([]), "no successful requests"),
         ("a,b\n", "one JSON object on each line"),
-        (&mooncake(0.0, 4_000_000_000, "1"), "line 1: `input_length`"),
+        (
+            &mooncake(0.0, 4_000_000_000, "1"),
+            "line 1: a prompt or a response is too long",
+        ),
         (&mooncake(0.0, 1_000_000, "1"), "no block size fits"),
         (&mooncake(0.0, 1_000, ""), "no block size fits"),
     ] {
@@ -246,7 +249,7 @@ fn equal_times_are_spread_until_the_next_recorded_time() {
         )
     };
     let trace = read(&(0..101).map(line).collect::<String>()).expect("a trace");
-    let spread_by = |seed| trace.starts(1, &mut Random::new(seed, "test"));
+    let spread_by = |seed| trace.starts(1, TOKENS_MAX, &mut Random::new(seed, "test"));
     let once = spread_by(1);
     assert!(once == spread_by(1) && once != spread_by(2));
     assert!((once.iter()).all(|start| start.at_us / 3_000_000 == start.session as u64 / 10));
