@@ -539,6 +539,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: []}
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="CoveyWrongAddress", severity="warning"}', value: 1}]}
+  - name: link_lossy
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="link_lossy", severity="warning"}', values: '1x15'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="link_lossy", severity="warning"}', values: '1x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="CoveyLinkLossy", severity="warning"}', value: 1}]}
   - name: versions_differ
     interval: 1m
     input_series:

@@ -566,6 +566,17 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#wrong_address"
           where: *where
           since: *since
+      - alert: CoveyLinkLossy
+        expr: covey:incidents:max{kind="link_lossy"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a link between gateways keeps losing packets"
+          description: "No requests fail. Updates arrive late, so a quick follow-up may miss the cache."
+          action: "covey_mesh_peer_packet_loss_ratio shows the link. Check the route between its gateways (UDP), and their CPU."
+          runbook: "gateway-plugin/docs/runbook.md#link_lossy"
+          where: *where
+          since: *since
       - alert: CoveyVersionsDiffer
         expr: covey:incidents:max{kind="versions_differ"}
         for: 6h

@@ -80,6 +80,7 @@ impl SnapshotBuilder {
         let mut gateways = gateways::rows(input.view, status, input.stopped);
         gateways::set_links(&mut gateways, input.view, status);
         if let Some(previous) = &self.previous {
+            self.assessor.now_ms += input.t_ms.saturating_sub(previous.t_ms);
             gateways::keep_zones(&mut gateways, &previous.gateways);
         }
 
@@ -97,13 +98,12 @@ impl SnapshotBuilder {
             .iter()
             .map(|row| is_report_fresh(row, silent_ms))
             .collect();
+        self.network
+            .complete_links(self.assessor.now_ms, &mut gateways, &has_fresh_report);
         let links = Links::new(&gateways, &has_fresh_report);
         let reporters = reporters(&input, &gateways, &has_fresh_report);
 
         // Add the newly reported request results, which both the worker rows and the incidents depend on.
-        if let Some(previous) = &self.previous {
-            self.assessor.now_ms += input.t_ms.saturating_sub(previous.t_ms);
-        }
         let traffic = &mut self.assessor.traffic;
         traffic.read_reports(self.assessor.now_ms, &reporters);
         traffic

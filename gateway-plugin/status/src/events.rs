@@ -344,7 +344,7 @@ impl<'a> Diff<'a> {
                 Verdict::Converging | Verdict::Degraded | Verdict::Unknown => Warn,
                 Verdict::Partitioned | Verdict::Diverged => Bad,
             };
-            let text = format!("{}: {}", mesh.state.name(), mesh.reason);
+            let text = self.describe_verdict(mesh.state.name(), &mesh.reason);
             self.add(None, "verdict", level, text);
         }
 
@@ -355,8 +355,18 @@ impl<'a> Diff<'a> {
                 Serving::Waiting | Serving::Unknown => Warn,
                 Serving::Slow | Serving::Failing | Serving::Outage => Bad,
             };
-            let text = format!("{}: {}", serving.verdict.name(), serving.reason);
+            let text = self.describe_verdict(serving.verdict.name(), &serving.reason);
             self.add(None, "verdict", level, text);
+        }
+    }
+
+    /// Describes a new verdict. If the reason is an incident, that incident's own event already gives it.
+    fn describe_verdict(&self, verdict: &str, reason: &str) -> String {
+        let incidents = &self.new.incidents;
+        if incidents.iter().any(|incident| incident.summary == reason) {
+            format!("now {verdict}")
+        } else {
+            format!("now {verdict}: {reason}")
         }
     }
 }

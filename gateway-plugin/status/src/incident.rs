@@ -17,7 +17,7 @@ pub struct Incident {
     pub kind: String,
     /// How urgent the problem is.
     pub severity: Severity,
-    /// Whether the problem keeps gateways from sharing their coverage.
+    /// Whether the problem hinders gateways in sharing their coverage.
     #[serde(default)]
     pub is_about_mesh: bool,
     /// A one-sentence summary.

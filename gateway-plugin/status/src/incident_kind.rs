@@ -31,6 +31,13 @@ const TRANSIENT_MS: u64 = 4_000;
 /// The delay for problems that a burst of healthy traffic can mimic.
 const LASTING_MS: u64 = 10_000;
 
+/// How long a problem must be absent before its incident ends.
+const END_MS: u64 = 3_000;
+/// Replaces [`END_MS`] for problems whose symptoms come and go with the traffic.
+const TRAFFIC_END_MS: u64 = 15_000;
+/// Replaces [`END_MS`] for packet loss, whose measurement is noisy on a link with little traffic.
+const LOSS_END_MS: u64 = 30_000;
+
 /// Declares the enum together with the [`Definition`] of each variant, so that a kind is described in one place.
 macro_rules! incident_kinds {
     ($($(#[$doc:meta])* $kind:ident = $definition:expr;)*) => {
@@ -249,6 +256,10 @@ incident_kinds! {
         "Set `--mesh-advertise` to an address that leads to this gateway alone, or remove the setting. Allow UDP traffic to that address.",
     ));
 
+    /// A link between two gateways keeps losing packets.
+    // An idle link measures its loss over a minute, so a shorter delay would turn one burst of loss into an incident.
+    LinkLossy = warning(65_000);
+
     /// Gateways run different versions of Covey.
     VersionsDiffer = warning(TRANSIENT_MS);
 }
@@ -287,7 +298,7 @@ impl IncidentKind {
         )
     }
 
-    /// Returns whether this incident keeps gateways from sharing their coverage.
+    /// Returns whether this incident hinders gateways in sharing their coverage.
     pub(crate) const fn is_about_mesh(self) -> bool {
         self.verdict().is_some()
             || matches!(
@@ -297,11 +308,12 @@ impl IncidentKind {
                     | Self::Lagging
                     | Self::NameShared
                     | Self::WrongAddress
+                    | Self::LinkLossy
             )
     }
 
     /// Returns whether the symptoms come and go with the traffic.
-    pub(crate) fn varies_with_traffic(self) -> bool {
+    fn varies_with_traffic(self) -> bool {
         matches!(
             self,
             Self::Slowdown
@@ -317,6 +329,17 @@ impl IncidentKind {
     /// Returns how long the problem must persist before it becomes an incident.
     pub(crate) const fn delay_ms(self) -> u64 {
         DEFINITIONS[self as usize].delay_ms
+    }
+
+    /// Returns how long the problem must be absent before its incident ends.
+    pub(crate) fn end_ms(self) -> u64 {
+        if self == Self::LinkLossy {
+            LOSS_END_MS
+        } else if self.varies_with_traffic() {
+            TRAFFIC_END_MS
+        } else {
+            END_MS
+        }
     }
 
     /// Returns the mesh verdict that this incident implies, if any.

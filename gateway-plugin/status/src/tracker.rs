@@ -8,11 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::findings::Finding;
 use super::hysteresis::Hysteresis;
 
-/// How long a problem must be absent before its incident ends.
-const END_MS: u64 = 3_000;
-/// Replaces [`END_MS`] for problems whose symptoms come and go with the traffic.
-const TRAFFIC_END_MS: u64 = 15_000;
-
 /// Tracks pending and active incidents. All times must come from a monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
@@ -105,11 +100,7 @@ impl Tracked {
 
     /// Notes that the problem is absent at `now_ms`, and ends the incident if it has been absent for long enough.
     fn record_absence(&mut self, now_ms: u64) {
-        let end_ms = if self.finding.kind.varies_with_traffic() {
-            TRAFFIC_END_MS
-        } else {
-            END_MS
-        };
+        let end_ms = self.finding.kind.end_ms();
 
         // The problem may have ended right after it was last seen, so the timer starts then.
         self.is_incident.update(self.last_seen_ms, false, end_ms);

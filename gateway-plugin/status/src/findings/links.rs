@@ -1,9 +1,10 @@
 //! Detects network problems in the graph of links that the gateways report.
 //!
-//! There are three: a partition, individual gateways that have gone silent, and a *cut pair* (two gateways that are
-//! both reachable, but not from each other). Gateways are identified by their index in the snapshot. The *viewer* is
-//! the gateway that builds the snapshot, and its row has `me` set. The simulator's global view has no viewer.
+//! There are four: a partition, individual gateways that have gone silent, a *cut pair* (two gateways that are both
+//! reachable, but not from each other), and a lossy link. Gateways are identified by their index in the snapshot. The
+//! *viewer* is the gateway that builds the snapshot, and its row has `me` set. The simulator's global view has no viewer.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::{Finding, OUT_OF_SYNC_EFFECT, Text, ZonePath};
@@ -14,6 +15,9 @@ use crate::{GatewayView, LAST_SEEN_MS_MAX, LinkView, REPORT_MS_MAX};
 
 /// Gateways that go silent within this time of each other are assumed to share a cause.
 const SIMULTANEOUS_MS: u64 = 2_000;
+/// A link is lossy if it loses this many of 1,000 packets. An idle link is measured over about 150 packets, so one or
+/// two stray losses stay below the limit. The dashboard's link matrix uses the same limit.
+const LOSSY_PERMILLE: u16 = 20;
 
 const CHECK_NETWORK: &str = "Check firewalls and routes between their mesh addresses (UDP). The replicas then converge automatically.";
 /// A zone that vanishes without a goodbye is never forgotten, so the advice for single gateways does not apply.
@@ -65,6 +69,7 @@ impl<'a> Links<'a> {
         self.find_unreachable()
             .into_iter()
             .chain(self.find_partitioned_pairs())
+            .chain(self.find_lossy_links())
     }
 
     /// Returns what `from` reports about its link to `to`, unless the report is stale or `to` has left.
@@ -130,6 +135,10 @@ impl<'a> Links<'a> {
             .map(|index| &self.rows[*index].name)
             .collect();
         list(&names)
+    }
+
+    fn pair_name(&self, one: usize, other: usize) -> String {
+        format!("{} ↔ {}", self.rows[one].name, self.rows[other].name)
     }
 
     /// Returns the sorted zones of some gateways, or `None` if one of them has no zone.
@@ -297,10 +306,7 @@ impl<'a> Links<'a> {
         for &one in &self.reachable {
             for &other in self.reachable.range(one + 1..) {
                 if let Some(down_ms) = self.down_ms(one, other).max(self.down_ms(other, one)) {
-                    pairs.push(format!(
-                        "{} ↔ {}",
-                        self.rows[one].name, self.rows[other].name
-                    ));
+                    pairs.push(self.pair_name(one, other));
                     failed_paths.extend(self.paths_between(one, other));
                     longest_ms = longest_ms.max(down_ms);
                 }
@@ -318,5 +324,46 @@ impl<'a> Links<'a> {
         finding.parts = pairs.into_iter().collect();
         finding.failed_paths = failed_paths;
         Some(finding.with_duration(longest_ms))
+    }
+
+    /// Returns how many of 1,000 packets a link loses in its worse direction, or `None` if neither end knows.
+    fn loss_permille(&self, one: usize, other: usize) -> Option<u16> {
+        let loss = |from, to| self.link(from, to)?.loss_permille;
+        loss(one, other).max(loss(other, one))
+    }
+
+    /// Reports the lossy links, if any, worst first.
+    fn find_lossy_links(&self) -> Option<Finding> {
+        let mut lossy = Vec::new();
+        for one in 0..self.rows.len() {
+            for other in one + 1..self.rows.len() {
+                if let Some(loss_permille) = self.loss_permille(one, other)
+                    && loss_permille >= LOSSY_PERMILLE
+                {
+                    lossy.push((self.pair_name(one, other), loss_permille));
+                }
+            }
+        }
+        lossy.sort_by_key(|(_, loss_permille)| Reverse(*loss_permille));
+
+        let summary = match lossy.len() {
+            0 => return None,
+            1 => "One link between gateways keeps losing packets".to_owned(),
+            count => format!("{count} links between gateways keep losing packets"),
+        };
+        let text = Text::new(
+            summary,
+            "No requests fail. Lost updates are sent again and arrive late, so a quick follow-up may miss the cache.",
+            "Check the route between these gateways (UDP). If the links share one gateway, check its network and CPU.",
+        );
+        let measurements: Vec<String> = lossy
+            .iter()
+            .map(|(pair, loss_permille)| format!("{pair} loses {} %", (loss_permille + 5) / 10))
+            .collect();
+
+        let mut finding = Finding::new(IncidentKind::LinkLossy, "", list(&measurements), text);
+        // In a large mesh, some link or other has often just lost a few packets.
+        finding.parts = lossy.into_iter().map(|(pair, _)| pair).collect();
+        Some(finding)
     }
 }

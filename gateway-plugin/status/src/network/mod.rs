@@ -1,6 +1,4 @@
 //! Measures the mesh itself: its links, its propagation delay, its traffic and its last recovery.
-//!
-//! These measurements raise no incidents. A slow or lossy network is only a problem once replicas lag or links break.
 
 mod counter_window;
 mod link_memory;
@@ -49,14 +47,24 @@ pub(crate) struct NetworkMeter {
 }
 
 impl NetworkMeter {
-    /// Adds the measurements to `rows`, whose health must be set, and returns the totals. `now_ms` must be monotonic.
+    /// Marks which links in `rows` work, and fills in the link measurements that the latest reports omit.
+    pub(crate) fn complete_links(
+        &mut self,
+        now_ms: u64,
+        rows: &mut [GatewayView],
+        has_fresh_report: &[bool],
+    ) {
+        self.links.update(now_ms, rows, has_fresh_report);
+    }
+
+    /// Adds the other measurements to `rows`, and returns the totals. The links must be complete, the health must be
+    /// set, and `now_ms` must be monotonic.
     pub(crate) fn update(
         &mut self,
         now_ms: u64,
         rows: &mut [GatewayView],
         has_fresh_report: &[bool],
     ) -> NetworkView {
-        self.links.update(now_ms, rows, has_fresh_report);
         self.recovery.update(now_ms, rows);
 
         let mut previous = std::mem::take(&mut self.counters);

@@ -18,9 +18,11 @@ impl Rig {
             self.second += 1;
             self.rows = vec![healthy(0), healthy(1)];
             change(&mut self.rows[0], self.second);
-            view = self
-                .meter
-                .update(self.second * 1_000, &mut self.rows, &[true; 2]);
+
+            let now_ms = self.second * 1_000;
+            self.meter
+                .complete_links(now_ms, &mut self.rows, &[true; 2]);
+            view = self.meter.update(now_ms, &mut self.rows, &[true; 2]);
         }
         view
     }

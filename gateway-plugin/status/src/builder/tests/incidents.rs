@@ -3,6 +3,7 @@
 mod clients;
 mod conditions;
 mod history;
+mod loss;
 mod pools;
 mod symptoms;
 mod zones;
@@ -13,6 +14,7 @@ use covey_crdt::id::ModelName;
 use covey_mesh::input::Load;
 use covey_mesh::input::Problem;
 use covey_mesh::input::RoutingStats;
+use covey_mesh::status::LinkQuality;
 use covey_router::workers::Check;
 use covey_router::{Clock, Config, Router, WorkerSpec};
 
@@ -39,6 +41,8 @@ struct Rig {
     /// The round-trip times and lags that the first gateway of a pair measures, unless they are negligible.
     rtts_ms: BTreeMap<(usize, usize), u64>,
     lags_ms: BTreeMap<(usize, usize), u64>,
+    /// The packet loss that the first gateway of a pair measures. Other links have no measurement.
+    losses_permille: BTreeMap<(usize, usize), u16>,
     loads: BTreeMap<WorkerId, Load>,
     /// For each disconnected pair of gateways, the second at which their link was cut.
     cuts: BTreeMap<(usize, usize), u64>,
@@ -84,11 +88,17 @@ impl Rig {
         since.map_or(0, |second| (self.second() - second) * 1_000) + 100
     }
 
-    /// Returns the round-trip time and lag that the gateway at index `me` measures for a peer.
+    /// Returns the round-trip time, loss and lag that the gateway at index `me` measures for a peer.
     fn replication(&self, me: usize, other: usize) -> PeerStatus {
         let mut peer = status().peers.remove(0);
         if let Some(rtt_ms) = self.rtts_ms.get(&(me, other)) {
             peer.rtt_us = Some(rtt_ms * 1_000);
+        }
+        if let Some(loss_permille) = self.losses_permille.get(&(me, other)) {
+            peer.quality = Some(LinkQuality {
+                rtt_us: 1_000,
+                loss_permille: Some(*loss_permille),
+            });
         }
         if let Some(lag_ms) = self.lags_ms.get(&(me, other)) {
             peer.lag_ms = Some(*lag_ms);

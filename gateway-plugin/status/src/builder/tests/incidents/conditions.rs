@@ -54,6 +54,19 @@ fn broken_links_show_in_the_conditions_the_reporting_gateways_and_the_recovery()
 }
 
 #[test]
+fn the_events_describe_a_partition_only_once() {
+    let mut rig = Rig::running();
+    rig.cut(&[0, 1, 2], &[3, 4]);
+    let summary = rig.run(10).incidents[0].summary.clone();
+
+    let events = rig.snapshots.iter().flat_map(|snapshot| &snapshot.events);
+    let texts: Vec<&str> = events.map(|event| event.text.as_str()).collect();
+    assert!(texts.contains(&"now partitioned"), "{texts:?}");
+    let mentions = texts.iter().filter(|text| text.contains(&summary));
+    assert_eq!(mentions.count(), 1, "{texts:?}");
+}
+
+#[test]
 fn a_gateway_that_has_shut_down_is_not_missed() {
     let mut rig = Rig::running();
     rig.left = Some(4);
