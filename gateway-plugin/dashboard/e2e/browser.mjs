@@ -93,3 +93,65 @@ const firstScreen = (page) =>
       ),
     })),
   }));
+
+/** Lists the visible texts that overlap another text, leave their cell or panel, or break in the middle of a word. */
+export const layoutProblems = (page) => page.evaluate(findLayoutProblems);
+
+/** Runs in the page. */
+function findLayoutProblems() {
+  const problems = [];
+  const pieces = [];
+
+  const rectsOf = (node, start, end) => {
+    const range = document.createRange();
+    range.setStart(node, start);
+    range.setEnd(node, end);
+    return [...range.getClientRects()];
+  };
+
+  /** Returns the part of a rectangle that no ancestor clips or scrolls away. */
+  const visiblePart = ({ left, right, top, bottom }, element) => {
+    const part = { left, right, top, bottom };
+    for (let parent = element; parent; parent = parent.parentElement) {
+      const { overflowX, overflowY } = getComputedStyle(parent);
+      const box = parent.getBoundingClientRect();
+      if (overflowX !== 'visible')
+        Object.assign(part, { left: Math.max(part.left, box.left), right: Math.min(part.right, box.right) });
+      if (overflowY !== 'visible')
+        Object.assign(part, { top: Math.max(part.top, box.top), bottom: Math.min(part.bottom, box.bottom) });
+    }
+    return part;
+  };
+
+  const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  while (walker.nextNode()) {
+    const node = walker.currentNode;
+    const element = node.parentElement;
+    if (node.data.trim() === '' || !element.checkVisibility() || element.closest('.sr, .skip')) continue;
+
+    for (const { 0: word, index } of node.data.matchAll(/\S+/g)) {
+      const tops = rectsOf(node, index, index + word.length).map(({ top }) => top);
+      if (Math.max(...tops) - Math.min(...tops) > 4) problems.push(`"${word}" is broken across lines`);
+    }
+
+    const box = (element.closest('td, th, .aspect, .panel, .card, .incident') ?? document.body).getBoundingClientRect();
+    for (const rect of rectsOf(node, 0, node.length)) {
+      const part = visiblePart(rect, element);
+      if (part.left >= part.right || part.top >= part.bottom) continue;
+      if (part.left < box.left - 1 || part.right > box.right + 1) problems.push(`"${node.data}" leaves its box`);
+      pieces.push({ node, ...part });
+    }
+  }
+
+  // The rectangles of adjacent lines can touch.
+  const overlap = (one, other) =>
+    Math.min(one.right, other.right) - Math.max(one.left, other.left) > 1 &&
+    Math.min(one.bottom, other.bottom) - Math.max(one.top, other.top) > 4;
+  for (const [index, piece] of pieces.entries()) {
+    const other = pieces.slice(index + 1).find((next) => next.node !== piece.node && overlap(piece, next));
+    if (other) problems.push(`"${piece.node.data}" overlaps "${other.node.data}"`);
+  }
+
+  if (document.documentElement.scrollWidth > innerWidth) problems.push('the page scrolls sideways');
+  return problems;
+}

@@ -6,9 +6,9 @@ import { mkdirSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 
 import { launch, open, visit, word } from './browser.mjs';
-import { Fleet, pause } from './fleet.mjs';
+import { Fleet, Process, binary, pause } from './fleet.mjs';
 
-const PANELS = ['propagation', 'traffic', 'recovery', 'links', 'gateways', 'events'];
+const PANELS = ['lag', 'propagation', 'traffic', 'links', 'gateways', 'events'];
 const SEEN_MS = 2000;
 /**
  * The same deadline as for any incident. Verdicts have hysteresis: the other gateways must confirm the loss, and it
@@ -40,7 +40,7 @@ const shown = (page, name) =>
     return {
       word: document.querySelector('#verdict').dataset.word,
       state: row?.querySelector('.state').textContent,
-      links: document.querySelector('.headline').textContent,
+      links: document.querySelector('.drawing').getAttribute('aria-label') ?? '',
     };
   }, name);
 
@@ -127,18 +127,25 @@ test('a partition is visible within two seconds, changes the verdict on both sid
     for (const [what, ms] of Object.entries(took))
       assert.ok(ms <= (what.startsWith('verdict') ? VERDICT_MS : SEEN_MS), `${what} took ${ms} ms`);
     await pause(4000);
+    for (const side of [page, inside]) {
+      const lag = await side.locator('#lag dd').first().innerText();
+      assert.ok(/\d\ss$/.test(lag) && parseFloat(lag) >= 4, `the lag is ${lag}`);
+      assert.deepEqual(await side.locator('#propagation dd').allInnerTexts(), ['–', '–']);
+    }
     await shot(page, 'partitioned');
+    await shot(inside, 'isolated');
     const action = await page.locator('.incident .action').first().innerText();
     await visit(page, 'overview');
     assert.equal(await page.locator('[data-kind="gateway_silent"] .action').innerText(), action);
-    assert.equal(await page.locator('#rate .scope').innerText(), '2 of 3 gateways');
+    assert.equal(await page.locator('.scope').innerText(), 'Shaded periods count only 2 of 3 gateways');
     await visit(page, 'convergence');
 
     fleet.switch.heal();
     const healed = await until(page, lonely.name, HEALED_MS, whole);
     await until(inside, lonely.name, HEALED_MS, whole);
     console.log(`    healed: converged again in ${Math.round(healed)} ms`);
-    await page.locator('#recovery dd', { hasText: /\d/ }).first().waitFor();
+    await page.locator('#lag .note', { hasText: /^last recovery took \d/ }).waitFor();
+    await page.locator('#lag dd', { hasText: /ms$/ }).first().waitFor();
     await shot(page, 'healed');
     assert.deepEqual(
       views.flatMap(({ wrong }) => wrong),
@@ -149,13 +156,23 @@ test('a partition is visible within two seconds, changes the verdict on both sid
   }
 });
 
-test('loss and delay between two other gateways are visible', async () => {
+test('loss and delay between two other gateways are visible, and lasting loss becomes an incident', async () => {
   const { page, close } = await open(browser, `${fleet.gateways[0].admin}#/convergence`);
   try {
     fleet.switch.degrade(1, 2, { loss: 0.1, delay_ms: 40 });
-    const row = page.locator('#links tr', { hasText: 'gw-2 – gw-3' });
+    const row = page.locator('#links tr', { hasText: 'gw-2 ↔ gw-3' });
     await row.locator('[data-mark="slow"] + [data-mark="lossy"]').waitFor({ timeout: 60_000 });
+
+    await visit(page, 'overview');
+    const where = page.locator('[data-kind="link_lossy"] .where');
+    await where.waitFor({ timeout: 150_000 });
+    assert.match(await where.innerText(), /^gw-2 ↔ gw-3 loses \d+ %$/);
+    await page.locator('#events').scrollIntoViewIfNeeded();
+    await page.locator('#events li', { hasText: 'keeps losing packets' }).waitFor();
     await shot(page, 'lossy');
+
+    const status = new Process('covey status', binary('covey'), ['status', '--admin', new URL(page.url()).host]);
+    assert.equal(await status.after('gw-2 ↔ gw-3 '), 'loses');
   } finally {
     fleet.switch.heal();
     await close();

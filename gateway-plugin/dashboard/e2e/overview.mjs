@@ -4,7 +4,7 @@ import { after, before, test } from 'node:test';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
-import { PAGES, launch, open, visit } from './browser.mjs';
+import { launch, open, visit } from './browser.mjs';
 
 const SCREEN = { width: 1280, height: 800 };
 const PHONE = { width: 390, height: 844 };
@@ -36,40 +36,6 @@ const onScreen = (page, selector) =>
     .evaluateAll(
       (all) => all.filter((one) => one.offsetHeight > 0 && one.getBoundingClientRect().bottom <= innerHeight).length,
     );
-
-/** Returns the visible texts that overlap another text or leave the window. Lists that scroll are not checked. */
-const misplaced = (page) =>
-  page.evaluate(() => {
-    const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
-    const boxes = [];
-    const scrolls = (element) =>
-      element !== null &&
-      ((/auto|scroll/.test(getComputedStyle(element).overflowY) &&
-        (element.scrollHeight > element.clientHeight || element.scrollWidth > element.clientWidth)) ||
-        scrolls(element.parentElement));
-    while (walker.nextNode()) {
-      const node = walker.currentNode;
-      if (
-        node.data.trim() === '' ||
-        !node.parentElement.checkVisibility() ||
-        node.parentElement.closest('.sr, .skip') ||
-        scrolls(node.parentElement)
-      )
-        continue;
-      const range = document.createRange();
-      range.selectNode(node);
-      for (const box of range.getClientRects()) boxes.push({ node, box });
-    }
-    // The boxes of adjacent lines can touch.
-    const overlap = (a, b) =>
-      Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 &&
-      Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 4;
-    return boxes.flatMap(({ node, box }, at) => {
-      const other = boxes.slice(at + 1).find((next) => next.node !== node && overlap(box, next.box));
-      if (other) return [`"${node.data}" overlaps "${other.node.data}"`];
-      return box.left < 0 || box.right > innerWidth ? [`"${node.data}" leaves the window`] : [];
-    });
-  });
 
 test('the first screen has the verdicts above the playback controls, and six charts', async () => {
   await on({}, { ...SCREEN, hash: '#t=10' }, async (page) => {
@@ -134,29 +100,25 @@ test('shadow mode shows what the mesh would find', async () => {
   });
 });
 
-test('nothing overlaps or scrolls sideways at 390 px, in light and dark, with 5 and 64 gateways', async () => {
-  for (const gateways of [5, 64]) {
-    await on(
-      { playback: false, past: 22, every_ms: 2500, gateways, models: 2, outage: true, shadow: gateways === 5 },
-      { ...PHONE, hash: '' },
-      async (page) => {
-        await page.waitForSelector('#verdict[data-word="partitioned"]');
-        assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
-        await visit(page, 'convergence');
-        // Panels are drawn only while they are in the viewport.
-        await page.setViewportSize({ ...PHONE, height: 8000 });
-        await page.waitForSelector('#traffic[data-state="ok"]');
-        for (const name of PAGES) {
-          await visit(page, name);
-          for (const colorScheme of ['light', 'dark']) {
-            await page.emulateMedia({ colorScheme });
-            assert.deepEqual(await misplaced(page), [], `${name}, ${gateways} gateways, ${colorScheme}`);
-            assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.width);
-          }
-        }
-      },
-    );
-  }
+test('on a phone, the first screen has both verdicts and the worst incident', async () => {
+  await on({ outage: true }, PHONE, async (page) => {
+    assert.equal(await onScreen(page, '.card, .incident:first-child'), 3);
+  });
+});
+
+test('a page describes a partition once, and in one colour', async () => {
+  await on({}, {}, async (page) => {
+    for (const name of ['overview', 'convergence']) {
+      await visit(page, name);
+      assert.equal((await page.locator('main').innerText()).split('The mesh is partitioned').length, 2, name);
+    }
+
+    const colours = await page
+      .locator('#verdict .word, .incident .severity, #gateways [data-word="partitioned"] .state, .matrix [data-mark]')
+      .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).color));
+    assert.equal(colours.length, 5);
+    assert.equal(new Set(colours).size, 1);
+  });
 });
 
 test('on a phone, tables show every value without scrolling sideways', async () => {

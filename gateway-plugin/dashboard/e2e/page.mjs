@@ -7,7 +7,7 @@ import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
 import { launch, open, visit, word } from './browser.mjs';
 
-const PANELS = ['propagation', 'traffic', 'recovery', 'links', 'gateways', 'events'];
+const PANELS = ['lag', 'propagation', 'traffic', 'links', 'gateways', 'events'];
 let browser;
 before(async () => {
   browser = await launch();
@@ -61,7 +61,7 @@ test('every panel has data, at 2, 8 and 64 gateways, without scrolling sideways'
         await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
         await page.waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 });
       }
-      for (const canvas of ['#propagation canvas', '#traffic canvas']) {
+      for (const canvas of ['#lag canvas', '#propagation canvas', '#traffic canvas']) {
         assert.ok((await painted(page, canvas)) >= 2, `${canvas} is drawn at ${gateways} gateways and ${width} px`);
       }
       const [wide, room] = await page.evaluate(() => [
@@ -219,9 +219,9 @@ test('the first screen tells a healthy mesh, a lossy link, a slow network and a 
   for (const gateways of [3, 32]) {
     for (const { grade, headline, path, past = 3 } of cases) {
       await on({ gateways, path, past, every_ms: 2500 }, { hash: '#/convergence' }, async (page) => {
-        await page.locator('.headline', { hasText: headline }).waitFor();
+        await page.getByRole('img', { name: headline }).waitFor();
         await page.waitForSelector(`.drawing g[data-grade="${grade}"]`);
-        const { y, height } = await page.locator('.mesh').boundingBox();
+        const { y, height } = await page.locator('#links .key', { hasText: grade }).boundingBox();
         assert.ok(y + height <= page.viewportSize().height, `${grade} with ${gateways} gateways`);
       });
     }
@@ -229,12 +229,13 @@ test('the first screen tells a healthy mesh, a lossy link, a slow network and a 
 });
 
 test('every link of the matrix can be read as text', async () => {
-  await on({ playback: true, gateways: 8 }, { hash: '#/convergence?t=33' }, async (page) => {
+  await on({ playback: true, gateways: 12 }, { hash: '#/convergence?t=33' }, async (page) => {
     await page.selectOption('#links select', 'gw-3');
-    assert.equal(await page.locator('#links tbody tr').count(), 7);
-    assert.match(await text(page, '#links tbody'), /^gw-3 – gw-8\s+Down\s+gw-1 – gw-3\s+0\.\d\sms\s+0\s%/);
+    assert.equal(await page.locator('#links tbody tr').count(), 11);
+    assert.match(await text(page, '#links tbody'), /^gw-3 ↔ gw-12\s+Down\s+gw-1 ↔ gw-3\s+0\.\d\sms\s+0\s%/);
 
-    await page.locator('.numbers').first().hover();
+    const row = await page.locator('.matrix .row-name', { hasText: /^gw-2$/ }).boundingBox();
+    await page.mouse.move(row.x + row.width + 20, row.y + row.height / 2);
     assert.match(await page.getAttribute('.drawing', 'title'), /^gw-2 ↔ gw-1\nRound trip/);
   });
 });
@@ -266,7 +267,7 @@ test('the convergence page names the one of 64 gateways that is cut off, and its
       assert.equal(await rows.count(), 64);
 
       await page.locator('.history').first().click();
-      await page.locator('.headline', { hasText: 'All 2016 links are healthy' }).waitFor();
+      await page.getByRole('img', { name: 'All 2016 links are healthy' }).waitFor();
     },
   );
 });

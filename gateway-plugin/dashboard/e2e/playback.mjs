@@ -71,7 +71,7 @@ test('each panel has data or a reason', async () => {
     assert.doesNotMatch(await page.locator('#verdict').innerText(), /Unknown|\b0 gateways/);
     await visit(page, 'convergence');
     await page.keyboard.press('End');
-    for (const panel of ['links', 'recovery', 'propagation', 'traffic', 'events']) {
+    for (const panel of ['links', 'lag', 'propagation', 'traffic', 'events']) {
       await page.locator(`#${panel}`).scrollIntoViewIfNeeded();
       await page
         .waitForSelector(`#${panel}[data-state="ok"]`, { timeout: 5000 })

@@ -120,7 +120,7 @@ test('requests are polled at most every 5 s, and only while they are shown', asy
 test('failures show their status and error as text, even without a routing decision', async () => {
   await on({}, '#/requests', async (page) => {
     await page.selectOption('#requests select', 'failed');
-    await shows(page, 'tbody tr', /^failed-.*rejected404model_not_found <img/);
+    await shows(page, 'tbody tr', /^failed-.*rejected 404 model_not_found <img/);
     await page.locator('tbody button').first().click();
     await shows(page, 'pre', 'never reached a worker');
     assert.equal(await page.locator('img').count(), 0);

@@ -4,7 +4,7 @@
 // `Cursor` selects the one that is displayed.
 import { ConnectionMonitor, onUncaughtError } from './connection';
 import { Cursor, SPEEDS, TimeWindow } from './cursor';
-import { attr, el, setText } from './dom';
+import { attr, el, setRich, setText } from './dom';
 import { moment, pluralize } from './format';
 import { displayOrder } from './order';
 import { Pages } from './pages';
@@ -501,10 +501,10 @@ class App {
 
     if (connection.kind === 'playback') {
       const clusterNote = cluster && !simulated ? `, cluster ${cluster}` : '';
-      setText(this.title, `playback of ${label}${clusterNote}`);
+      setRich(this.title, `playback of ${label}${clusterNote}`);
       setText(this.status, 'playback');
     } else {
-      setText(this.title, `cluster ${cluster}, reported by ${viewer ?? 'all gateways'}`);
+      setRich(this.title, `cluster ${cluster}, reported by ${viewer ?? 'all gateways'}`);
       setText(this.status, isBroken ? 'disconnected' : 'live');
     }
     attr(this.status, 'data-kind', connection.kind);

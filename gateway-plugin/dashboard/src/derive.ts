@@ -2,7 +2,7 @@
 //
 // A worker's "coverage" is the set of blocks that a replica believes it has cached. When the cache is full, the replica
 // makes a "cut": it raises the worker's "watermark", and drops all blocks last used before that time.
-import { HealthTracker, type GatewayHealth } from './convergence/health';
+import { healthByName, type GatewayHealth } from './convergence/health';
 import { sum } from './series';
 import { COVERAGE, type CoverageView, type MeshSnapshot } from './snapshot';
 
@@ -16,13 +16,11 @@ export interface Derived {
 
 /** Derives values from consecutive snapshots. Use one instance per snapshot sequence. */
 export class Deriver {
-  private readonly health = new HealthTracker();
   /** The last known coverage, keyed by worker ID and then by gateway name. */
   private coverage = new Map<string, Map<string, CoverageView>>();
 
-  /** Processes the next snapshot. `t_ms` must never decrease, even if the gateway's clock is set back. */
-  next(snapshot: MeshSnapshot, t_ms = snapshot.t_ms): Derived {
-    return { health: this.health.next(snapshot, t_ms), cutWorkers: this.findCuts(snapshot), queue: queue(snapshot) };
+  next(snapshot: MeshSnapshot): Derived {
+    return { health: healthByName(snapshot), cutWorkers: this.findCuts(snapshot), queue: queue(snapshot) };
   }
 
   /** Finds the workers whose watermarks rose since the previous snapshot, and remembers the new watermarks. */

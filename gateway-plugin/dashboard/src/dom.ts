@@ -38,11 +38,31 @@ export function setText(element: Element, text: string): void {
   else element.textContent = text;
 }
 
-/** Sets an element's text, rendering the parts in `backticks` as code. */
+/** Words with punctuation between their characters, such as `10.0.12.34:8000` or `vllm-7d9c6b5f4-x2k9q`. */
+const COMPOUND_WORD = /(\S*\w[-./:_]+\w\S*)/;
+
+/** Creates an ID that stays on one line. If it is too long, the style sheet hides its start, which pods have in common. */
+export function identifier(text: string): HTMLElement {
+  return el('span', { class: 'id', title: text.length > 16 && text }, text);
+}
+
+/** Splits prose into nodes, so that no line break falls within an ID. */
+export function prose(text: string): (Node | string)[] {
+  return text.split(COMPOUND_WORD).map((part, index) => (index % 2 === 1 ? identifier(part) : part));
+}
+
+/** Sets an element's text as `prose`, rendering the parts in `backticks` as code. */
 export function setRich(element: Element, text: string): void {
   const parts = text.split(/`([^`]+)`/);
-  if (element.textContent !== parts.join(''))
-    element.replaceChildren(...parts.map((part, index) => (index % 2 === 1 ? el('code', {}, part) : part)));
+  if (element.textContent === parts.join('')) return;
+  element.replaceChildren(
+    ...parts.flatMap((part, index) => (index % 2 === 1 ? el('code', {}, ...prose(part)) : prose(part))),
+  );
+}
+
+/** Sets an element's text as one `identifier`. */
+export function setIdentifier(element: Element, text: string): void {
+  if (element.textContent !== text) element.replaceChildren(identifier(text));
 }
 
 /** Sets an attribute if its value changed, or removes it if the value is `null`. */
@@ -61,17 +81,6 @@ export interface Fact {
 export function fact(name: string | Node): Fact {
   const value = el('dd', {}, '–');
   return { root: el('div', { class: 'fact' }, el('dt', {}, name), value), value };
-}
-
-/** Creates a description list from facts. */
-export function factList(attributes: Attributes, facts: Fact[]): HTMLElement {
-  return el('dl', attributes, ...facts.map(({ root }) => root));
-}
-
-/** Sets a fact's value, optionally followed by a note in small type. */
-export function setFact({ value }: Fact, text: string, note = ''): void {
-  if (note === '') setText(value, text);
-  else if (value.textContent !== `${text} ${note}`) value.replaceChildren(`${text} `, el('small', {}, note));
 }
 
 /** A collapsible table that gives a canvas an accessible alternative. It is updated only while it is open. */

@@ -36,14 +36,13 @@ export const TERMS = {
   // Convergence.
   mesh: 'The gateways and the links between them. Each gateway keeps a replica of what the workers have cached. The mesh has converged when all replicas are in sync, apart from updates in flight.',
   replica: "One gateway's copy of the shared state, which records which worker has cached which prompts.",
+  lag: 'How long the gateway that is furthest behind has been missing an update. An unreachable gateway counts as behind since it was last heard from. A recovery lasts from all links working again until all gateways are in sync.',
   propagation:
-    'The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner.',
+    'The time from one gateway recording where a prompt is cached until another has applied that update. A conversation misses the cache only if its next turn reaches another gateway sooner. Only updates that arrive have a delay, so it is unknown while a gateway is unreachable.',
   'mesh traffic':
     'The mean amount of data that a gateway sends to all its peers, without packet headers and retransmissions. Repair is the copying of state to a new or outdated gateway.',
-  recovery:
-    'How long the gateways needed to get back in sync once all links worked again. The whole disruption also includes the fault, such as a partition or a crash.',
   links:
-    'Every pair of gateways has one QUIC connection, which measures its round-trip time and packet loss. The worse direction is shown. A gateway that is short of CPU also makes its links slow. Slow and lossy links delay updates, but never requests, and raise an incident only if a gateway falls behind.',
+    'Every pair of gateways has one QUIC connection, which measures its round-trip time and packet loss. Each gateway has a row and a column, and a cell shows the worse direction. A gateway that is short of CPU also makes its links slow. Slow and lossy links delay updates, but never requests.',
 
   // Workers.
   coverage: 'The blocks that a worker has cached, according to a replica.',

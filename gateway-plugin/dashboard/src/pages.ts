@@ -2,9 +2,9 @@
 import type { Connection } from './connection';
 import { Gateways } from './convergence/gateways';
 import { Links } from './convergence/links';
-import { MESH_CHARTS, Recovery } from './convergence/measurements';
+import { MESH_CHARTS } from './convergence/measurements';
 import { attr, el, setText } from './dom';
-import { CHARTS, Chart, markLegend } from './overview/chart';
+import { CHARTS, Chart, ChartLegend, type ChartSpec } from './overview/chart';
 import { Incidents } from './overview/incidents';
 import { Models } from './overview/models';
 import { Verdicts, crashMessage } from './overview/verdicts';
@@ -20,6 +20,7 @@ import type { Seek } from './timepanel';
 export class Pages {
   private readonly verdicts = new Verdicts();
   private readonly incidents = new Incidents();
+  private readonly chartLegend = new ChartLegend();
   private readonly panels: Panel[] = [];
   private readonly content: Record<PageName, HTMLElement[]>;
   private readonly incidentBadge = el('span', { class: 'count', title: 'Incidents', hidden: true });
@@ -41,17 +42,19 @@ export class Pages {
     this.root.append(this.verdicts.root, timeBar, this.page);
 
     const events = this.register(new Events(seek));
-    const zones = this.register(new Zones());
-    const charts = el(
-      'div',
-      { class: 'charts' },
-      ...CHARTS.map((spec) => this.register(new Chart(spec, seek))),
-      markLegend(),
-    );
+    const legend = this.chartLegend.root;
+    const mesh = el('div', { class: 'mesh' }, this.register(new Links()), this.register(new Gateways(seek)));
 
     this.content = {
-      overview: [this.incidents.root, charts, zones, this.register(new Models()), events],
-      convergence: [...this.buildConvergencePage(seek, zones), events],
+      overview: [
+        this.incidents.root,
+        this.createCharts(CHARTS, seek),
+        legend,
+        this.register(new Zones()),
+        this.register(new Models()),
+        events,
+      ],
+      convergence: [this.incidents.root, this.createCharts(MESH_CHARTS, seek), legend, mesh, events],
       workers: [this.register(new Workers())],
       tenants: [this.register(new Tenants())],
       requests: [this.register(new Requests())],
@@ -82,7 +85,9 @@ export class Pages {
   /** Draws the current page. If `isNew` is false, up-to-date panels only move their cursor line. */
   draw(scene: Scene, isNew: boolean): void {
     const { incidents } = scene.snapshot;
-    this.verdicts.draw(scene);
+    const listed =
+      this.root.dataset['page'] === 'convergence' ? incidents.filter(({ is_about_mesh }) => is_about_mesh) : incidents;
+    this.verdicts.draw(scene, this.incidents.root.isConnected ? listed : []);
 
     attr(this.incidentBadge, 'hidden', incidents.length === 0 ? '' : null);
     attr(
@@ -91,8 +96,8 @@ export class Pages {
       incidents.some(({ severity }) => severity === 'critical') ? 'critical' : 'warning',
     );
     setText(this.incidentBadge, String(incidents.length));
-    if (this.incidents.root.isConnected)
-      this.incidents.draw(scene, this.root.dataset['page'] === 'convergence' ? 'mesh' : 'all');
+    if (this.incidents.root.isConnected) this.incidents.draw(scene, listed, this.root.dataset['page'] === 'overview');
+    if (this.chartLegend.root.isConnected && (isNew || this.isRevealed)) this.chartLegend.draw(scene);
 
     for (const panel of this.panels) {
       if (!panel.root.isConnected) continue;
@@ -120,10 +125,7 @@ export class Pages {
     return panel.root;
   }
 
-  private buildConvergencePage(seek: Seek, zones: HTMLElement): HTMLElement[] {
-    const panels = [...MESH_CHARTS.map((spec) => new Chart(spec, seek)), new Recovery()];
-    const measurements = el('div', { class: 'charts' }, ...panels.map((panel) => this.register(panel)), markLegend());
-    const mesh = el('div', { class: 'mesh' }, measurements, this.register(new Links()));
-    return [this.incidents.root, mesh, zones, this.register(new Gateways(seek))];
+  private createCharts(specs: ChartSpec[], seek: Seek): HTMLElement {
+    return el('div', { class: 'charts' }, ...specs.map((spec) => this.register(new Chart(spec, seek))));
   }
 }

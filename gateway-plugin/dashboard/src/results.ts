@@ -31,8 +31,9 @@ export function resultColumns(rateWindow = '1 min'): Column<Row>[] {
     {
       name: 'cached',
       label: 'Hit rate',
-      note: 'cache, 1 min',
+      note: '1 min',
       lowestFirst: true,
+      bar: ({ results }) => results?.cache_hit_ratio ?? null,
       ...statistic((results) => results.cache_hit_ratio, percent),
     },
   ];

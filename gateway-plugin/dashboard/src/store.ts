@@ -88,7 +88,7 @@ export class Store {
 
     const { gateways, workers, tenants, models, ...withoutTables } = snapshot;
     const tables = json ?? JSON.stringify({ gateways, workers, tenants, models });
-    const derived = this.deriver.next(snapshot, t_ms);
+    const derived = this.deriver.next(snapshot);
     const entry = { snapshot: withoutTables, t_ms, source, key, derived, gap, tables };
 
     this.ahead_ms = ahead_ms;

@@ -1,5 +1,5 @@
 // A sortable table. Row elements are reused between snapshots, which preserves the focus and any text selection.
-import { attr, el, setText } from './dom';
+import { attr, el, setIdentifier, setRich, setText } from './dom';
 import { withTooltip } from './glossary';
 
 export interface Column<Row> {
@@ -9,11 +9,17 @@ export interface Column<Row> {
   note?: string;
   hint?: string;
   text(row: Row): string;
+  /** Whether the text is an ID, which must stay on one line. */
+  isId?: boolean;
+  /** The length of a bar below the text, from 0 to 1, or `null` for no bar. */
+  bar?(row: Row): number | null;
   /** The numeric sort value. Columns without one are sorted by their text. */
   value?(row: Row): number | null;
   /** Sort in ascending order on the first click, because low values are the bad ones. */
   lowestFirst?: boolean;
   isAlarm?(row: Row): boolean;
+  /** The verdict or severity whose colour marks the cell. */
+  word?(row: Row): string;
 }
 
 export interface Sort<Row> {
@@ -129,7 +135,14 @@ export class Table<Row> {
     this.spec.columns.forEach((column, index) => {
       const cell = cells[index];
       if (!cell) return;
-      setText(cell, column.text(row));
+
+      const text = column.text(row);
+      if (column.isId) setIdentifier(cell, text);
+      else if (column.value) setText(cell, text);
+      else setRich(cell, text);
+
+      if (column.bar) setBar(cell, column.bar(row));
+      if (column.word) attr(cell, 'data-word', column.word(row));
       if (column.isAlarm) attr(cell, 'data-alarm', column.isAlarm(row) ? 'true' : null);
     });
   }
@@ -157,7 +170,13 @@ export function sorted<Row>(rows: Row[], sort: Sort<Row> | null): Row[] {
   });
 }
 
-function cssClasses<Row>({ name, value }: Column<Row>): string {
+function setBar(cell: HTMLElement, fraction: number | null): void {
+  attr(cell, 'data-bar', fraction === null ? null : '');
+  cell.style.setProperty('--share', `${Math.round(100 * Math.min(1, fraction ?? 0))}%`);
+}
+
+function cssClasses<Row>({ name, value, bar }: Column<Row>): string {
+  if (bar) return `c-${name} gauge`;
   return value ? `c-${name} number` : `c-${name}`;
 }
 

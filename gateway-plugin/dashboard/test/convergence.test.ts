@@ -2,9 +2,10 @@
 import { describe, expect, it } from 'vitest';
 
 import { byUrgency, periods } from '../src/convergence/gateways';
+import { MESH_CHARTS } from '../src/convergence/measurements';
 import { describeLinks, topology } from '../src/convergence/topology';
 import { neededWorkers } from '../src/panels/zones';
-import type { Condition, GatewayView, LinkView } from '../src/snapshot';
+import type { Condition, GatewayView, HealthView, LinkView } from '../src/snapshot';
 import { Store } from '../src/store';
 import { cell, gateway, model, snapshot } from './made';
 
@@ -54,7 +55,7 @@ describe('a gateway', () => {
       gateway('covey-7d9c6b5f4-x2k9q'),
       gateway('node-1.example.org'),
     ];
-    expect(topology(gateways).members.map(({ label }) => label)).toEqual(['…6b5f4-x2k9q', 'node-1', 'a']);
+    expect(topology(gateways).members.map(({ label }) => label)).toEqual(['…x2k9q', 'node-1', 'a']);
   });
 
   it('has no history where snapshots are missing', () => {
@@ -67,7 +68,32 @@ describe('a gateway', () => {
       ['lagging', 2000, 3000],
       ['lagging', 30_000, 31_000],
     ]);
-    expect(store.entries[2]?.derived.health.get('a')).toMatchObject({ for_ms: 1000, isLowerBound: false });
+  });
+});
+
+describe('the charts', () => {
+  /** Returns the values of a chart's lines for a mesh whose gateways have this health. */
+  function plotted(id: string, ...healths: Partial<HealthView>[]): (number | null)[] | undefined {
+    const gateways = healths.map((health, index) =>
+      gateway(`g${index}`, { health: { ...gateway('').health, ...health } }),
+    );
+    const made = snapshot(1, 1000, gateways);
+    const store = new Store();
+    store.push({ ...made, network: { ...made.network, propagation_p50_ms: 2, propagation_p99_ms: 9 } });
+    return MESH_CHARTS.find((chart) => chart.id === id)?.lines.map(({ value }) => value(store.entries[0]!));
+  }
+  const unreachable = { condition: 'unreachable', silent_ms: 30_000 } as const;
+
+  it('show the lag of the worst gateway, even if nothing arrives from it', () => {
+    expect(plotted('lag', { lag_ms: 20 }, { lag_ms: 700 })).toEqual([700, null]);
+    expect(plotted('lag', { lag_ms: 20 }, unreachable)).toEqual([30_000, 20]);
+    expect(plotted('lag', { condition: 'isolated' }, unreachable)).toEqual([30_000, null]);
+    expect(plotted('lag', { condition: 'unknown' }, { condition: 'left' })).toEqual([null, null]);
+  });
+
+  it('show no propagation delay while updates cannot arrive', () => {
+    expect(plotted('propagation', {}, {})).toEqual([2, 9]);
+    expect(plotted('propagation', {}, unreachable)).toEqual([null, null]);
   });
 });
 

@@ -89,7 +89,7 @@ function model(mesh, at) {
       needed_workers: 0.7 * workers,
       is_held: mesh.story.outage,
       limit: 'cache',
-      cheapest_worker: 'w3',
+      cheapest_worker: mesh.naming.worker(3),
     },
     cache_advice: 'More cache memory would let fewer workers serve this load.',
     curve: {
@@ -116,7 +116,7 @@ export function requests(mesh, order) {
     unix_ms: mesh.start_ms + mesh.t - 130 * at,
     model: NAMES[0],
     tenant: KEYS[at % 4] ?? null,
-    worker: `w${at % mesh.workers.length}`,
+    worker: mesh.workers[at % mesh.workers.length].id,
     reason: 'cache',
     ending: at === 0 ? null : 'completed',
     status: at === 0 ? null : 200,
@@ -133,14 +133,16 @@ export function requests(mesh, order) {
   };
 }
 
+export const describePartition = (mesh) => `The mesh is partitioned: 1 of ${mesh.n} gateways cannot be reached`;
+
 function incidents(mesh) {
   const lonely = mesh.pieces[mesh.lonely].name;
   const partition = {
     kind: 'partition',
     is_about_mesh: true,
     severity: 'critical',
-    what: `The mesh is partitioned: 1 of ${mesh.n} gateways cannot be reached`,
-    where: `${lonely} on one side; gw-1 and others on the other`,
+    what: describePartition(mesh),
+    where: `${lonely} on one side; ${mesh.pieces[0].name} and others on the other`,
     since_ms: mesh.start_ms + 20_000,
     effect: SEPARATE,
     action: 'Check firewalls and routes between their mesh addresses (UDP).',

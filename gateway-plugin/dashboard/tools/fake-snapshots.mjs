@@ -1,8 +1,8 @@
 // Generates snapshots without a gateway, for development and tests. Capacity cuts begin at 12 s, the mesh is
 // partitioned from 20 to 40 s, a gateway restarts at 55 s, and a replica diverges at 70 s. With `outage`, all workers
 // of one model are down, and additional incidents stay open. `path(from, to)` can return the `rtt_us` and
-// `loss_permille` of a link.
-import { answers, results } from './fake-answers.mjs';
+// `loss_permille` of a link. `naming` is a key of `NAMINGS`, and `zones` lists the names of zones.
+import { answers, describePartition, results } from './fake-answers.mjs';
 
 /** Seeded random numbers. */
 export function random(seed) {
@@ -18,6 +18,18 @@ export function random(seed) {
 const BOUNDS = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384, 32768];
 const hex = (next, digits) => Array.from({ length: digits }, () => Math.floor(next() * 16).toString(16)).join('');
 
+const podSuffix = (at) => hex(random(at), 5);
+
+/** Ways to name the gateways and workers. */
+const NAMINGS = {
+  short: { gateway: (at) => `gw-${at + 1}`, worker: (at) => `w${at}` },
+  addresses: { gateway: (at) => `ip-10-0-11-${at + 20}.ec2.internal`, worker: (at) => `10.0.12.${at + 10}:8000` },
+  pods: {
+    gateway: (at) => `covey-gateway-7d9c6b5f4-${podSuffix(at)}`,
+    worker: (at) => `vllm-llama-3-3-70b-instruct-decode-6f8d7c9b54-${podSuffix(1000 + at)}`,
+  },
+};
+
 /** A simulated mesh. */
 export class FakeMesh {
   constructor({
@@ -31,11 +43,15 @@ export class FakeMesh {
     shadow = false,
     outage = false,
     path = () => null,
+    naming = 'short',
+    zones = [],
   } = {}) {
     this.story = { models, tenants, shadow, outage };
     this.next = random(seed);
     this.seed = seed;
     this.path = path;
+    this.naming = NAMINGS[naming];
+    this.zones = zones;
     this.simulated = simulated;
     this.start_ms = start_ms;
     this.t = 0;
@@ -44,7 +60,7 @@ export class FakeMesh {
     this.made = Array(gateways).fill(0);
     this.pieces = Array.from({ length: gateways }, (_, at) => this.gateway(at));
     this.workers = Array.from({ length: workers }, (_, at) => ({
-      id: `w${at}`,
+      id: this.naming.worker(at),
       blocks: 200 + at * 90,
       watermark: null,
       newest: 0,
@@ -58,7 +74,7 @@ export class FakeMesh {
 
   gateway(at) {
     return {
-      name: `gw-${at + 1}`,
+      name: this.naming.gateway(at),
       replica_id: hex(this.next, 32),
       known: Array(this.n ?? 0).fill(0),
       last_seen: 0,
@@ -167,7 +183,7 @@ export class FakeMesh {
     const joining = this.pieces.some(({ phase }) => phase !== 'clean');
     const word = cut ? 'partitioned' : joining ? 'degraded' : worst > 30 ? 'converging' : 'converged';
     const why = {
-      partitioned: `${this.pieces[this.lonely].name} cannot be reached by the others`,
+      partitioned: describePartition(this),
       degraded: 'gw-2 is joining',
       converging: 'missing updates are being fetched',
       converged: 'all gateways agree',
@@ -178,7 +194,7 @@ export class FakeMesh {
         null,
         'verdict',
         word === 'converged' ? 'info' : word === 'partitioned' ? 'bad' : 'warn',
-        `${word}: ${why}`,
+        cut ? `now ${word}` : `now ${word}: ${why}`,
       );
       this.word = word;
     }
@@ -197,7 +213,7 @@ export class FakeMesh {
     const verdict = this.verdict();
     this.seq += 1;
     const t_ms = this.start_ms + this.t;
-    const viewer = this.simulated ? null : 'gw-1';
+    const viewer = this.simulated ? null : this.pieces[0].name;
     const gateways = this.pieces.map((piece, at) => this.view(piece, at, viewer));
     const events = this.events;
     this.events = [];
@@ -231,12 +247,32 @@ export class FakeMesh {
       ...answers(this),
       verdict,
       network: this.network(viewer),
+      zones: this.zones.length === 0 ? undefined : this.zones.map((name) => this.zone(name, gateways)),
       gateways,
       workers: this.workers.slice(0, 64).map((worker, at) => this.worker(worker, at)),
       workers_hidden: Math.max(0, this.workers.length - 64),
       events,
       faults,
       propagation_bounds_ms: BOUNDS,
+    };
+  }
+
+  /** Returns the zone of the gateway or worker with this index. */
+  zoneOf(at) {
+    return this.zones[at % this.zones.length];
+  }
+
+  zone(name, gateways) {
+    const inZone = gateways.filter(({ zone }) => zone === name);
+    const workers = this.workers.filter((_, at) => this.zoneOf(at) === name).length;
+    return {
+      name,
+      gateways: inZone.length,
+      reachable_gateways: inZone.filter(({ health }) => health.condition !== 'unreachable').length,
+      workers,
+      eligible_workers: workers,
+      requests_per_s: 21,
+      spillover_ratio: 0.02,
     };
   }
 
@@ -274,6 +310,7 @@ export class FakeMesh {
     const lone = this.isCut(at);
     return {
       name: piece.name,
+      zone: this.zoneOf(at),
       replica_id: piece.replica_id,
       me: piece.name === viewer,
       left: false,
@@ -341,12 +378,15 @@ export class FakeMesh {
     const differs = at === 3 && this.t >= 70_000 && this.t < 76_000;
     return {
       id: worker.id,
+      zone: this.zoneOf(at),
       url: `http://10.0.0.${at + 10}:8000`,
       up: true,
       capacity_tokens: at === 5 ? null : 180_000,
       capacity_source: at === 5 ? null : 'probed',
       requests: Math.floor(this.next() * 6),
       queued_tokens: Math.floor(this.next() * 4000),
+      concurrency_limit: at === 5 ? null : 8,
+      kv_usage_percent: at === 5 ? null : (35 + 17 * at) % 100,
       differs,
       feed: at === 5 ? null : this.feed(worker, at),
       results: at === 5 ? null : results(this, at),

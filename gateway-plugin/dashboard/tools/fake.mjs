@@ -69,8 +69,9 @@ export function serve({
   const held = [];
   const listeners = new Set();
   const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000, ...story });
+  let isFrozen = false;
   const beat = () => {
-    mesh.step(1000);
+    mesh.step(isFrozen ? 1 : 1000);
     const snapshot = mesh.snapshot();
     held.push(snapshot);
     if (held.length > 600) held.shift();
@@ -114,6 +115,10 @@ export function serve({
         server,
         url: `http://127.0.0.1:${server.address().port}/`,
         pause: () => clearInterval(timer),
+        /** Keeps sending snapshots, but all but stops the mesh's clock. */
+        freeze: () => {
+          isFrozen = true;
+        },
         mesh,
         close: () => {
           clearInterval(timer);

@@ -1,7 +1,7 @@
 // The gateway table: one row per gateway, with its condition, the evidence for it, and its history. The rows are grouped
 // by zone, and the worst come first within each.
-import { attr, el, setText } from '../dom';
-import { byteRate, count, duration, moment, pluralize } from '../format';
+import { attr, el, setIdentifier, setRich, setText } from '../dom';
+import { byteRate, duration } from '../format';
 import { TERMS } from '../glossary';
 import { compareNames, compareZones } from '../order';
 import { icon } from '../overview/card';
@@ -9,8 +9,8 @@ import { Panel, type Scene } from '../panel';
 import type { Condition } from '../snapshot';
 import type { Entry } from '../store';
 import type { Seek } from '../timepanel';
-import { conditionStyle, isMember, CONDITIONS, type GatewayHealth } from './health';
-import { describeDelay } from './measurements';
+import { conditionStyle, isMember, isSplit, lagOf, CONDITIONS, type GatewayHealth } from './health';
+import { describeDelay, unlessSplit } from './measurements';
 
 /** How many rows are shown until the user asks for all. */
 const ROWS_MAX = 12;
@@ -25,25 +25,22 @@ interface Column {
 }
 
 const COLUMNS: Column[] = [
-  { label: 'Since', text: describeStart, explains: [] },
-  { label: 'Behind by', text: describeLag, explains: ['lagging', 'syncing'] },
+  { label: 'Lag', text: describeLag, explains: ['lagging', 'syncing', 'unreachable'] },
   {
-    label: 'Connection',
-    text: (gateway, _, peers) => describeConnection(gateway, peers),
-    explains: ['isolated', 'unreachable', 'link_down'],
+    label: 'Peers',
+    text: ({ connected_peers }, _, peers) => (connected_peers === null ? '–' : `${connected_peers} of ${peers}`),
+    explains: ['isolated', 'link_down'],
   },
   {
-    label: 'Propagation p99',
-    text: (gateway, { entry }) => describeDelay(gateway.propagation_p99_ms, entry),
+    label: 'Delay p99',
+    text: (gateway, { entry }) => describeDelay(unlessSplit(gateway.propagation_p99_ms, entry), entry),
     explains: [],
   },
   { label: 'Sends', text: (gateway) => byteRate(gateway.sent_bytes_per_s), explains: [] },
-  { label: 'Clock', text: describeClock, explains: [] },
 ];
 
 export class Gateways extends Panel {
   private readonly tbody = el('tbody');
-  private readonly historyTitle = el('th', { scope: 'col' });
   private readonly toggle = el('button', { type: 'button', class: 'more' });
   private readonly faults = el('p', { class: 'quiet' });
   private rows = new Map<string, GatewayRow>();
@@ -53,11 +50,8 @@ export class Gateways extends Panel {
 
   constructor(private readonly seek: Seek) {
     super('gateways', 'Gateways', TERMS.mesh);
-    const labels = ['Gateway', 'State', ...COLUMNS.map(({ label }) => label)];
-    const header = el('tr', {}, ...labels.map((label) => el('th', { scope: 'col' }, label)), this.historyTitle);
-    this.legend.append(
-      'Each gateway keeps its own index of what the workers have cached, and sends updates to the others.',
-    );
+    const labels = ['Gateway', 'State', ...COLUMNS.map(({ label }) => label), 'History'];
+    const header = el('tr', {}, ...labels.map((label) => el('th', { scope: 'col' }, label)));
     this.body.append(el('table', {}, el('thead', {}, header), this.tbody), this.toggle, this.faults);
 
     this.toggle.addEventListener('click', () => {
@@ -68,12 +62,11 @@ export class Gateways extends Panel {
 
   protected paint(scene: Scene): string | null {
     this.scene = scene;
-    const { entry, store, window, simulated, snapshot } = scene;
+    const { entry, store, window, snapshot } = scene;
     const gateways = byUrgency([...entry.derived.health.values()]);
     if (gateways.length === 0) return 'No gateway is running.';
 
     const peers = gateways.filter(({ condition }) => isMember(condition)).length - 1;
-    const isSplit = gateways.some(({ condition }) => condition === 'unreachable');
     const entries = store.entriesToDraw(window.from_ms, window.to_ms);
 
     // Reuse the existing rows, so that a text selection survives new snapshots.
@@ -82,22 +75,20 @@ export class Gateways extends Panel {
     const shown = (this.showsAll ? gateways : gateways.slice(0, ROWS_MAX)).toSorted(compareZones);
     for (const gateway of shown) {
       const row = previous.get(gateway.name) ?? new GatewayRow((fraction) => this.seekTo(fraction));
-      row.draw(gateway, scene, peers, isSplit);
+      row.draw(gateway, scene, peers);
       row.drawHistory(periods(entries, gateway.name), scene);
       this.rows.set(gateway.name, row);
     }
-    const elements = this.withHeadings(shown, gateways);
+    const elements = this.withHeadings(shown);
     const { children } = this.tbody;
     const haveRowsChanged =
       elements.length !== children.length || elements.some((row, index) => row !== children[index]);
     if (haveRowsChanged) this.tbody.replaceChildren(...elements);
 
-    const range = [window.from_ms, window.to_ms].map((t_ms) => moment(t_ms, simulated, false));
-    setText(this.historyTitle, `History, ${range.join(' to ')}`);
     this.toggle.hidden = gateways.length <= ROWS_MAX;
     setText(this.toggle, this.showsAll ? 'Show fewer' : `Show the other ${describeCounts(gateways.slice(ROWS_MAX))}`);
     this.faults.hidden = snapshot.faults.length === 0;
-    setText(this.faults, `Simulated faults: ${snapshot.faults.map(({ text }) => text).join('; ')}`);
+    setRich(this.faults, `Simulated faults: ${snapshot.faults.map(({ text }) => text).join('; ')}`);
     return null;
   }
 
@@ -107,9 +98,9 @@ export class Gateways extends Panel {
     this.tbody.style.setProperty('--cursor', `${position}%`);
   }
 
-  /** Returns the rows of the `shown` gateways. If there are zones, a heading sums up `all` gateways in each. */
-  private withHeadings(shown: GatewayHealth[], all: GatewayHealth[]): HTMLElement[] {
-    const hasZones = all.some(({ zone }) => zone !== undefined);
+  /** Returns the rows of the `shown` gateways, with a heading above each zone's. */
+  private withHeadings(shown: GatewayHealth[]): HTMLElement[] {
+    const hasZones = shown.some(({ zone }) => zone !== undefined);
     const previous = this.headings;
     this.headings = new Map();
 
@@ -117,9 +108,7 @@ export class Gateways extends Panel {
     for (const { name, zone } of shown) {
       const title = zone === undefined ? 'No zone' : `Zone ${zone}`;
       if (hasZones && !this.headings.has(title)) {
-        const heading = previous.get(title) ?? createHeading();
-        const counts = listConditions(all.filter((gateway) => gateway.zone === zone));
-        setText(heading.firstElementChild as HTMLElement, `${title}: ${counts}`);
+        const heading = previous.get(title) ?? createHeading(title);
         this.headings.set(title, heading);
         elements.push(heading);
       }
@@ -137,20 +126,20 @@ export class Gateways extends Panel {
   }
 }
 
-function createHeading(): HTMLElement {
-  return el('tr', { class: 'zone' }, el('th', { scope: 'rowgroup', colspan: COLUMNS.length + 3 }));
+function createHeading(title: string): HTMLElement {
+  return el('tr', { class: 'zone' }, el('th', { scope: 'rowgroup', colspan: COLUMNS.length + 3 }, title));
 }
 
 class GatewayRow {
   private readonly name = el('span');
-  private readonly viewerNote = el('small');
+  private readonly remarks = el('small');
   private readonly state = el('td', { class: 'state' });
   private readonly cells = COLUMNS.map((column) => ({ column, cell: el('td', { 'data-label': column.label }) }));
   private readonly history = el('div', { class: 'history' });
   readonly root = el(
     'tr',
     {},
-    el('th', { scope: 'row' }, this.name, this.viewerNote),
+    el('th', { scope: 'row' }, this.name, ' ', this.remarks),
     this.state,
     ...this.cells.map(({ cell }) => cell),
     el('td', {}, this.history),
@@ -164,13 +153,16 @@ class GatewayRow {
     });
   }
 
-  /** `isSplit` says that some gateways are unreachable, so that nobody is known to be in sync with the whole mesh. */
-  draw(gateway: GatewayHealth, scene: Scene, peers: number, isSplit: boolean): void {
+  draw(gateway: GatewayHealth, scene: Scene, peers: number): void {
     const style = conditionStyle(gateway.condition);
-    const label = isSplit && gateway.condition === 'in_sync' ? 'In sync on this side' : style.label;
+    // While some gateways are unreachable, nobody is known to be in sync with the whole mesh.
+    const isPartial = gateway.condition === 'in_sync' && isSplit(scene.entry.derived.health);
+    const label = isPartial ? 'In sync on this side' : style.label;
     attr(this.root, 'data-word', style.word);
-    setText(this.name, gateway.name);
-    setText(this.viewerNote, gateway.name === scene.snapshot.source.viewer ? ' this gateway' : '');
+    setIdentifier(this.name, gateway.name);
+
+    const remarks = [gateway.name === scene.snapshot.source.viewer && 'this gateway', describeClock(gateway)];
+    setText(this.remarks, remarks.filter(Boolean).join(', '));
     if (this.state.textContent !== label) this.state.replaceChildren(icon(style.icon), label);
 
     for (const { column, cell } of this.cells) {
@@ -183,7 +175,7 @@ class GatewayRow {
     const bars = history.map(({ condition, from_ms, to_ms }) => {
       const { label, word } = conditionStyle(condition);
       const title = `${label} for ${duration(to_ms - from_ms)}`;
-      const bar = el('span', { role: 'img', title, 'data-word': word, 'data-label': label });
+      const bar = el('span', { role: 'img', title, 'data-word': word });
       bar.style.left = `${windowPercent(from_ms, scene)}%`;
       bar.style.right = `${100 - windowPercent(to_ms, scene)}%`;
       return bar;
@@ -239,40 +231,25 @@ export function byUrgency<Gateway extends Pick<GatewayHealth, 'name' | 'zone' | 
 
 /** Counts gateways by condition, as in "52 (2 lagging, 50 in sync)". */
 function describeCounts(gateways: GatewayHealth[]): string {
-  return `${gateways.length} (${listConditions(gateways)})`;
-}
-
-function listConditions(gateways: GatewayHealth[]): string {
   const counts = Object.entries(CONDITIONS).flatMap(([name, { label }]) => {
     const { length } = gateways.filter(({ condition }) => condition === name);
     return length === 0 ? [] : [`${length} ${label.toLowerCase()}`];
   });
-  return counts.join(', ');
+  return `${gateways.length} (${counts.join(', ')})`;
 }
 
-/** Says when a condition began, as in "13:05:41 (15 s ago)". */
-function describeStart({ for_ms, isLowerBound }: GatewayHealth, scene: Scene): string {
-  const start = moment(Math.max(0, scene.snapshot.t_ms - for_ms), scene.simulated, false);
-  return isLowerBound ? `${start} or earlier` : `${start} (${duration(for_ms)} ago)`;
-}
-
-function describeLag({ lag_ms, lag_ops, condition }: GatewayHealth): string {
+function describeLag(gateway: GatewayHealth): string {
+  const { condition } = gateway;
+  const lag_ms = lagOf(gateway);
   if (lag_ms === null) return condition === 'in_sync' || !isMember(condition) ? '–' : 'unknown';
-  if (lag_ms < 1000) return condition === 'syncing' ? 'unknown' : 'less than 1 s';
-  return lag_ops ? `${duration(lag_ms)}, ${count(lag_ops)} ${pluralize(lag_ops, 'update')}` : duration(lag_ms);
+  if (lag_ms < 1000) return condition === 'syncing' ? 'unknown' : '< 1 s';
+  return duration(lag_ms);
 }
 
-function describeConnection({ silent_ms, connected_peers }: GatewayHealth, peers: number): string {
-  if (silent_ms !== null) return `silent for ${duration(silent_ms)}`;
-  if (connected_peers === null) return '–';
-  return peers === 0 ? 'no peers' : `${connected_peers} of ${peers} ${pluralize(peers, 'peer')}`;
-}
-
+/** Returns a remark such as "clock 2.0 s fast", or an empty string if the gateway's clock is right or unknown. */
 function describeClock({ condition, clock_ahead_ms }: GatewayHealth): string {
   const isOutdated = condition === 'unreachable' || condition === 'unknown' || !isMember(condition);
-  if (clock_ahead_ms === null || isOutdated) return '–';
-
   // Small offsets are within the measurement error, and would only distract.
-  const isNegligible = Math.abs(clock_ahead_ms) < OFFSET_SHOWN_MS;
-  return isNegligible ? 'OK' : `${duration(Math.abs(clock_ahead_ms))} ${clock_ahead_ms > 0 ? 'fast' : 'slow'}`;
+  if (clock_ahead_ms === null || isOutdated || Math.abs(clock_ahead_ms) < OFFSET_SHOWN_MS) return '';
+  return `clock ${duration(Math.abs(clock_ahead_ms))} ${clock_ahead_ms > 0 ? 'fast' : 'slow'}`;
 }

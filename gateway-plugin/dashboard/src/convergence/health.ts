@@ -1,4 +1,4 @@
-// Labels the conditions that the snapshot gives for the gateways, and tracks how long each has lasted.
+// Labels the conditions that the snapshot gives for the gateways, and says how far each is behind.
 import type { Condition, GatewayView, HealthView, MeshSnapshot } from '../snapshot';
 
 /** The conditions, worst first. `word` selects the colour, and `icon` names a verdict whose icon is reused. */
@@ -25,44 +25,26 @@ export function isMember(condition: Condition): boolean {
   return condition !== 'left' && condition !== 'dropped';
 }
 
-/** What the gateway table shows of one snapshot. */
-type Observation = HealthView &
+/** What the page keeps of a gateway for its charts and the gateway table. */
+export type GatewayHealth = HealthView &
   Pick<GatewayView, 'name' | 'zone' | 'clock_ahead_ms' | 'propagation_p99_ms' | 'sent_bytes_per_s'>;
 
-export interface GatewayHealth extends Observation {
-  /** How long the condition has lasted. */
-  for_ms: number;
-  /** Whether the condition may have begun before the first snapshot, which makes `for_ms` a lower bound. */
-  isLowerBound: boolean;
+export function healthByName({ gateways }: MeshSnapshot): Map<string, GatewayHealth> {
+  const byName = new Map<string, GatewayHealth>();
+  for (const { name, zone, health, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s } of gateways)
+    byName.set(name, { name, zone, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s, ...health });
+  return byName;
 }
 
-/** Follows the gateways through consecutive snapshots. */
-export class HealthTracker {
-  private previous = new Map<string, GatewayHealth>();
-  private previous_ms = 0;
+/**
+ * Returns how far a gateway is behind, in milliseconds. Nobody can count the updates that do not cross a partition, so
+ * an unreachable gateway is behind by as long as it has been silent.
+ */
+export function lagOf({ silent_ms, lag_ms }: HealthView): number | null {
+  return silent_ms ?? lag_ms;
+}
 
-  /** Returns each gateway's health by name. `t_ms` must never decrease. */
-  next(snapshot: MeshSnapshot, t_ms: number): Map<string, GatewayHealth> {
-    const current = new Map<string, GatewayHealth>();
-    for (const { name, zone, health, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s } of snapshot.gateways) {
-      const observation = { name, zone, clock_ahead_ms, propagation_p99_ms, sent_bytes_per_s, ...health };
-      current.set(name, this.withDuration(observation, t_ms));
-    }
-
-    this.previous = current;
-    this.previous_ms = t_ms;
-    return current;
-  }
-
-  private withDuration(now: Observation, t_ms: number): GatewayHealth {
-    if (now.silent_ms !== null) return { ...now, for_ms: now.silent_ms, isLowerBound: false };
-
-    const before = this.previous.get(now.name);
-    if (before?.condition === now.condition) {
-      return { ...now, for_ms: before.for_ms + t_ms - this.previous_ms, isLowerBound: before.isLowerBound };
-    }
-
-    const for_ms = now.condition === 'lagging' ? (now.lag_ms ?? 0) : 0;
-    return { ...now, for_ms, isLowerBound: this.previous.size === 0 };
-  }
+/** Returns whether some gateways are unreachable, so that measurements cover only one side of the mesh. */
+export function isSplit(health: Map<string, GatewayHealth>): boolean {
+  return [...health.values()].some(({ condition }) => condition === 'unreachable');
 }

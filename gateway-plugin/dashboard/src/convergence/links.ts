@@ -1,66 +1,51 @@
-// The links panel: a one-line summary, the mesh as a graph or a matrix, and a table of the worst links.
-import { attr, el, fact, factList, setFact, setText } from '../dom';
+// The links panel: the mesh as a matrix, and a table of the worst links if the matrix is too dense for numbers.
+import { attr, el, identifier, setText } from '../dom';
 import { percent } from '../format';
 import { TERMS } from '../glossary';
-import { icon } from '../overview/card';
 import { Panel, type Scene } from '../panel';
 import { TOO_OLD, withTables } from '../tables';
-import { drawGraph, fitsGraph } from './graph';
+import { MatrixLayout } from './layout';
 import { drawMatrix, drawSwatch } from './matrix';
 import {
   GRADES,
+  LOSSY_RATIO,
   SLOW_RTT_BETWEEN_ZONES_MS,
+  SLOW_RTT_MS,
   WORST_FIRST,
   describeLink,
   describeLinks,
-  highest,
   isLossy,
   isSlow,
-  membersByZone,
   roundTrip,
   topology,
   works,
+  type Grade,
   type Link,
   type Topology,
 } from './topology';
 
-/** At this height, the drawing fits on a laptop screen below the verdicts and one incident. */
-const HEIGHT_PX = 496;
-const ROWS_MAX = 10;
-const CAPTION = 'Links carry cache updates, not requests. Lost packets are sent again.';
-const MATRIX_CAPTION = 'Each gateway has a row and a column, so each link appears twice.';
+const ROWS_MAX = 5;
+const LIMITS: Partial<Record<Grade, string>> = {
+  lossy: `At least ${LOSSY_RATIO * 100} % of the packets are lost`,
+  slow: `The round trip is at least ${SLOW_RTT_MS} ms, or ${SLOW_RTT_BETWEEN_ZONES_MS} ms between zones`,
+};
 
 export class Links extends Panel {
-  private readonly headline = el('p', { class: 'headline' });
   private readonly drawing = el('div', { class: 'drawing', role: 'img' });
-  private readonly medianRtt = fact('Median round trip');
-  private readonly highestLoss = fact('Highest packet loss');
-  private readonly downLinks = fact('Links down');
   private readonly filter = el('select', { 'aria-label': 'Links to list' });
   private readonly rows = el('tbody');
+  private readonly list = el('div', { class: 'link-list' });
   private readonly note = el('p', { class: 'quiet' });
-  private readonly zoneLimit = el('span', { hidden: true }, `(${SLOW_RTT_BETWEEN_ZONES_MS} ms between zones)`);
   private mesh: Topology = { members: [], links: [] };
 
   constructor() {
     super('links', 'Links between gateways', TERMS.links);
     this.showsWhenEmpty = true;
-    for (const grade of WORST_FIRST.toReversed()) {
-      const exception = grade === 'slow' ? this.zoneLimit : null;
-      this.legend.append(el('span', { class: 'key' }, drawSwatch(grade), GRADES[grade].label, exception));
-    }
 
     const header = el('tr', {}, ...['Link', 'Round trip', 'Loss'].map((label) => el('th', { scope: 'col' }, label)));
-    const table = el('table', {}, el('thead', {}, header), this.rows);
-    const sidebar = el(
-      'div',
-      { class: 'sidebar' },
-      factList({ class: 'facts' }, [this.medianRtt, this.highestLoss, this.downLinks]),
-      this.filter,
-      el('div', { class: 'scroll', role: 'region', 'aria-label': 'Links, worst first', tabindex: 0 }, table),
-      this.note,
-    );
-    this.body.append(this.headline, this.drawing, sidebar);
+    this.list.append(this.filter, el('table', {}, el('thead', {}, header), this.rows));
+    this.body.append(this.drawing, this.list, this.note);
+
     this.drawing.addEventListener('pointerleave', () => attr(this.drawing, 'title', null));
     this.filter.addEventListener('change', () => this.drawRows());
   }
@@ -70,74 +55,66 @@ export class Links extends Panel {
     if (!scene) return TOO_OLD;
 
     this.mesh = topology(scene.snapshot.gateways);
-    this.zoneLimit.hidden = membersByZone(this.mesh.members).size < 2;
-    const [worst] = this.mesh.links;
-    if (!worst) return 'A single gateway has no links. If you expected more gateways, check `--mesh-seeds`.';
+    const { members, links } = this.mesh;
+    this.legend.replaceChildren(...WORST_FIRST.flatMap((grade) => countGrade(links, grade)));
+    if (links.length === 0)
+      return 'A single gateway has no links. If you expected more gateways, check `--mesh-seeds`.';
 
-    const width = this.drawing.clientWidth;
-    const isGraph = fitsGraph(this.mesh, width);
-    const summary = describeLinks(this.mesh.links);
+    const layout = new MatrixLayout(members, this.drawing.clientWidth);
     const showTooltip = (link: Link | null): void => attr(this.drawing, 'title', link && describeLink(link));
-    this.drawing.replaceChildren(
-      isGraph ? drawGraph(this.mesh, width, HEIGHT_PX) : drawMatrix(this.mesh, width, HEIGHT_PX, showTooltip),
-    );
-    attr(this.drawing, 'aria-label', summary);
+    this.drawing.replaceChildren(drawMatrix(this.mesh, layout, showTooltip));
+    attr(this.drawing, 'aria-label', describeLinks(links));
 
-    const { word } = GRADES[worst.grade];
-    attr(this.headline, 'data-word', word);
-    if (this.headline.textContent !== summary) this.headline.replaceChildren(icon(word), summary);
-
-    this.drawFacts();
+    // If the cells show the numbers, only screen readers need the table.
+    this.list.classList.toggle('sr', layout.hasNumbers);
+    this.filter.hidden = layout.hasNumbers;
     this.drawFilter();
     this.drawRows();
-    setText(this.note, scene.note + (isGraph ? CAPTION : `${MATRIX_CAPTION} ${CAPTION}`));
+    setText(
+      this.note,
+      scene.note + (layout.hasNumbers ? 'Each cell has the round-trip time, and any packet loss.' : ''),
+    );
     return null;
-  }
-
-  private drawFacts(): void {
-    const { links } = this.mesh;
-    const measured = links.filter(({ rtt_ms }) => rtt_ms !== null);
-    measured.sort((one, other) => (one.rtt_ms ?? 0) - (other.rtt_ms ?? 0));
-    const median = measured[measured.length >> 1];
-    setFact(this.medianRtt, roundTrip(median?.rtt_ms ?? null));
-    attr(this.medianRtt.value, 'data-mark', median && isSlow(median) ? 'slow' : null);
-
-    setFact(this.highestLoss, percent(highest(links.map(({ loss }) => loss))));
-    attr(this.highestLoss.value, 'data-mark', links.some(isLossy) ? 'lossy' : null);
-
-    // Loss is measured only on working links, so it would look reassuring during a partition.
-    const down = links.filter(({ grade }) => grade === 'down').length;
-    this.highestLoss.root.hidden = down > 0;
-    this.downLinks.root.hidden = down === 0;
-    setFact(this.downLinks, `${down} of ${links.length}`);
-    attr(this.downLinks.value, 'data-mark', 'down');
   }
 
   /** Replaces the options only when the gateways change, because that closes an open menu. */
   private drawFilter(): void {
     const names = ['', ...this.mesh.members.map(({ gateway }) => gateway.name)];
-    this.filter.hidden = this.mesh.links.length <= ROWS_MAX;
     if (names.join() === [...this.filter.options].map(({ value }) => value).join()) return;
 
-    const selected = this.filter.hidden ? '' : this.filter.value;
-    const label = (name: string): string => (name === '' ? `The ${ROWS_MAX} worst links` : `All links of ${name}`);
+    const selected = this.filter.value;
+    const label = (name: string): string => (name === '' ? 'The worst links' : `All links of ${name}`);
     this.filter.replaceChildren(
       ...names.map((value) => el('option', { value, selected: value === selected }, label(value))),
     );
   }
 
   private drawRows(): void {
+    this.rows.replaceChildren(...this.listedLinks().map(drawRow));
+  }
+
+  private listedLinks(): Link[] {
     const { links } = this.mesh;
+    if (this.filter.hidden) return links;
+
     const name = this.filter.value;
-    const isSelected = ({ one, other }: Link): boolean => one.gateway.name === name || other.gateway.name === name;
-    const listed = name === '' ? links.slice(0, ROWS_MAX) : links.filter(isSelected);
-    this.rows.replaceChildren(...listed.map(drawRow));
+    if (name === '') return links.slice(0, ROWS_MAX);
+    return links.filter(({ one, other }) => one.gateway.name === name || other.gateway.name === name);
   }
 }
 
+/** Returns the legend entry for a grade, as in "2 lossy", unless no link has that grade. */
+function countGrade(links: Link[], grade: Grade): HTMLElement[] {
+  const { length } = links.filter((link) => link.grade === grade);
+  if (length === 0) return [];
+  return [
+    el('span', { class: 'key', title: LIMITS[grade] }, drawSwatch(grade), `${length} ${GRADES[grade].toLowerCase()}`),
+  ];
+}
+
 function drawRow(link: Link): HTMLElement {
-  const name = el('span', { class: 'key' }, drawSwatch(link.grade), `${link.one.label} – ${link.other.label}`);
-  const row = el('tr', { title: describeLink(link) }, el('th', { scope: 'row' }, name));
+  const name = el('th', { scope: 'row' }, identifier(link.one.label), ' ↔ ', identifier(link.other.label));
+  const row = el('tr', { title: describeLink(link) }, name);
 
   if (works(link)) {
     row.append(
@@ -145,7 +122,7 @@ function drawRow(link: Link): HTMLElement {
       el('td', { 'data-mark': isLossy(link) && 'lossy' }, percent(link.loss)),
     );
   } else {
-    row.append(el('td', { colspan: 2, 'data-mark': link.grade }, GRADES[link.grade].label));
+    row.append(el('td', { colspan: 2, 'data-mark': link.grade }, GRADES[link.grade]));
   }
   return row;
 }

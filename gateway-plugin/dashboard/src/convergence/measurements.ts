@@ -1,10 +1,36 @@
-// The three measurements that lead the convergence page: propagation delay, mesh traffic and the last recovery.
-import { el, fact, factList, setFact, setText } from '../dom';
+// The charts that lead the convergence page: lag, propagation delay and mesh traffic.
 import { byteRate, duration, durationTick } from '../format';
 import { TERMS } from '../glossary';
 import { DASH, type ChartSpec } from '../overview/chart';
-import { Panel, type Scene } from '../panel';
+import type { NetworkView } from '../snapshot';
 import type { Entry } from '../store';
+import { isSplit, lagOf } from './health';
+import { highest } from './topology';
+
+/** Returns how far the worst gateway is behind, including the gateways that cannot be reached. */
+export function worstLag({ derived }: Entry): number | null {
+  return highest([...derived.health.values()].map(lagOf));
+}
+
+function worstReachableLag({ derived }: Entry): number | null {
+  return highest([...derived.health.values()].map(({ lag_ms }) => lag_ms));
+}
+
+/**
+ * Returns a propagation delay, or `null` while gateways are unreachable. Only updates that arrive have a delay, so
+ * losing the most distant gateways would look like an improvement.
+ */
+export function unlessSplit(delay_ms: number | null, { derived }: Entry): number | null {
+  return isSplit(derived.health) ? null : delay_ms;
+}
+
+function describeRecovery({ last_recovery: last, disrupted_ms }: NetworkView): string {
+  if (!last || disrupted_ms !== null) return '';
+
+  // A recovery is timed by snapshots, so milliseconds would be false precision.
+  const recovery = duration(Math.round(last.duration_ms / 100) * 100);
+  return `last recovery took ${recovery}, ${duration(last.age_ms)} ago`;
+}
 
 /** Formats a propagation delay. Gateways count whole milliseconds, up to the last bound of their histogram. */
 export function describeDelay(ms: number | null, { snapshot }: Entry): string {
@@ -14,6 +40,27 @@ export function describeDelay(ms: number | null, { snapshot }: Entry): string {
 
 export const MESH_CHARTS: ChartSpec[] = [
   {
+    id: 'lag',
+    title: 'Lag',
+    hint: TERMS.lag,
+    window: 'age of the oldest missing update',
+    format: duration,
+    formatTick: durationTick,
+    softMax: 1000,
+    coversAllGateways: true,
+    lines: [
+      { label: 'worst gateway', colour: 0, fill: true, value: worstLag },
+      {
+        label: 'among the reachable',
+        colour: 3,
+        dash: DASH,
+        isOptional: true,
+        value: (entry) => (isSplit(entry.derived.health) ? worstReachableLag(entry) : null),
+      },
+    ],
+    note: ({ snapshot }) => describeRecovery(snapshot.network),
+  },
+  {
     id: 'propagation',
     title: 'Propagation delay',
     hint: TERMS.propagation,
@@ -22,10 +69,23 @@ export const MESH_CHARTS: ChartSpec[] = [
     formatTick: durationTick,
     softMax: 10,
     lines: [
-      { label: 'p50', colour: 0, fill: true, value: ({ snapshot }) => snapshot.network.propagation_p50_ms },
-      { label: 'p99', colour: 3, dash: DASH, value: ({ snapshot }) => snapshot.network.propagation_p99_ms },
+      {
+        label: 'p50',
+        colour: 0,
+        fill: true,
+        value: (entry) => unlessSplit(entry.snapshot.network.propagation_p50_ms, entry),
+      },
+      {
+        label: 'p99',
+        colour: 3,
+        dash: DASH,
+        value: (entry) => unlessSplit(entry.snapshot.network.propagation_p99_ms, entry),
+      },
     ],
-    note: ({ network }) => (network.propagation_p50_ms === null ? 'no recent updates' : 'until a peer has an update'),
+    note: ({ snapshot, derived }) => {
+      if (isSplit(derived.health)) return 'updates are not arriving';
+      return snapshot.network.propagation_p50_ms === null ? 'no recent updates' : '';
+    },
   },
   {
     id: 'traffic',
@@ -47,29 +107,3 @@ export const MESH_CHARTS: ChartSpec[] = [
     ],
   },
 ];
-
-export class Recovery extends Panel {
-  private readonly recovery = fact('back in sync within');
-  private readonly disruption = fact('whole disruption');
-  private readonly facts = factList({ class: 'facts' }, [this.recovery, this.disruption]);
-  private readonly note = el('p', { class: 'quiet' });
-
-  constructor() {
-    super('recovery', 'Last recovery', TERMS.recovery);
-    this.body.append(el('div', { class: 'readouts' }, this.facts), this.note);
-  }
-
-  protected paint({ snapshot }: Scene): null {
-    const { last_recovery: last, disrupted_ms } = snapshot.network;
-    setText(this.legend, last ? `${duration(last.age_ms)} ago` : '');
-    // A recovery is timed by snapshots, so milliseconds would be false precision.
-    setFact(this.recovery, duration(last && Math.round(last.duration_ms / 100) * 100));
-    setFact(this.disruption, duration(last?.disrupted_ms ?? null));
-
-    let note = last ? 'Measured from the end of the fault.' : 'No disruption has been observed.';
-    if (disrupted_ms !== null) note = `The current disruption has lasted ${duration(disrupted_ms)}.`;
-    setText(this.note, note);
-    this.note.classList.toggle('ongoing', disrupted_ms !== null);
-    return null;
-  }
-}

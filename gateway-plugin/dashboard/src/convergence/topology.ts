@@ -6,21 +6,15 @@ import { compareNames, compareZones } from '../order';
 import { LINK, type GatewayView, type LinkView } from '../snapshot';
 
 /** Round trips within one region are much shorter than this. */
-const SLOW_RTT_MS = 30;
+export const SLOW_RTT_MS = 30;
 /** Round trips between continents are shorter than this. */
 export const SLOW_RTT_BETWEEN_ZONES_MS = 400;
-/** An idle link is measured over about 150 packets, so one or two stray losses stay below this ratio. */
-const LOSSY_RATIO = 0.02;
-const LABEL_CHARS_MAX = 12;
+/** The loss at which gateways raise an incident if it lasts. */
+export const LOSSY_RATIO = 0.02;
+const LABEL_CHARS_MAX = 14;
 
-/** The grades, worst first. `word` selects the colour and the icon. */
-export const GRADES = {
-  down: { label: 'Down', word: 'partitioned' },
-  lossy: { label: `Lossy, ≥ ${LOSSY_RATIO * 100} %`, word: 'failing' },
-  slow: { label: `Slow, ≥ ${SLOW_RTT_MS} ms`, word: 'slow' },
-  unknown: { label: 'No report', word: 'unknown' },
-  healthy: { label: 'Healthy', word: 'converged' },
-} as const;
+/** The grades' labels, worst first. */
+export const GRADES = { down: 'Down', lossy: 'Lossy', slow: 'Slow', unknown: 'No report', healthy: 'Healthy' } as const;
 
 export type Grade = keyof typeof GRADES;
 export const WORST_FIRST = Object.keys(GRADES) as Grade[];
@@ -135,7 +129,7 @@ export function describeLinks(links: Link[]): string {
 /** Describes a link in full, for its tooltip. */
 export function describeLink(link: Link): string {
   const names = [link.one.gateway, link.other.gateway].map(({ name, zone }) => (zone ? `${name} (${zone})` : name));
-  if (!works(link)) return `${names.join(' ↔ ')}: ${GRADES[link.grade].label.toLowerCase()}`;
+  if (!works(link)) return `${names.join(' ↔ ')}: ${GRADES[link.grade].toLowerCase()}`;
 
   const losses = link.losses.map((loss, end) => `Loss from ${names[end]}: ${percent(loss)}`);
   return [names.join(' ↔ '), `Round trip: ${roundTrip(link.rtt_ms)}`, ...losses].join('\n');
@@ -168,9 +162,13 @@ function compareLinks(one: Link, other: Link): number {
   return one.grade === 'slow' ? byRtt : byLoss || byRtt;
 }
 
-/** Drops a host's domain, and then keeps the end of a long name, which is where the names of pods differ. */
+/** Drops a host's domain, and then whole parts from the start of a long name, because pods differ at the end. */
 export function shortName(name: string): string {
   if (name.length <= LABEL_CHARS_MAX) return name;
   const host = name.replace(/\.[a-z].*/i, '');
-  return host.length <= LABEL_CHARS_MAX ? host : `…${host.slice(1 - LABEL_CHARS_MAX)}`;
+  if (host.length <= LABEL_CHARS_MAX) return host;
+
+  const end = host.slice(-LABEL_CHARS_MAX);
+  const separator = end.slice(0, -1).search(/[-._]/);
+  return `…${end.slice(Math.max(0, separator) + 1)}`;
 }

@@ -1,6 +1,6 @@
 // A chart that shows its values at the cursor and marks events, and the overview's charts, which cover all models.
 import { font } from '../canvas';
-import { attr, el, fact, setFact, setText, type Fact } from '../dom';
+import { attr, el, fact, setRich, setText, type Fact } from '../dom';
 import { count, duration, durationTick, percent, rate, wholePercent } from '../format';
 import { TERMS } from '../glossary';
 import { legendKey } from '../legend';
@@ -28,12 +28,14 @@ export interface ChartSpec extends Pick<PlotSpec, 'formatTick' | 'max' | 'softMa
   id: string;
   title: string;
   hint: string;
-  /** The sliding window that each point summarizes. */
+  /** What each point summarizes, usually a sliding window. */
   window: string;
   format(value: number | null, entry: Entry): string;
   lines: Line[];
+  /** Whether the values account for gateways that do not report, so that those periods need no shading. */
+  coversAllGateways?: boolean;
   /** Returns a remark about the values at the cursor, or an empty string. */
-  note?(snapshot: Entry['snapshot']): string;
+  note?(entry: Entry): string;
 }
 
 /** Returns the line for one request outcome. The rate is unknown in recordings that have no outcomes. */
@@ -72,7 +74,7 @@ export const CHARTS: ChartSpec[] = [
       outcomeLine('rate_limited', { label: 'rate limited', colour: 1 }),
       outcomeLine('cancelled', { label: 'cancelled', colour: 0, dash: DASH }),
     ],
-    note: ({ results }) => describeFailures(results),
+    note: ({ snapshot }) => describeFailures(snapshot.results),
   },
   {
     id: 'output',
@@ -120,7 +122,7 @@ export const CHARTS: ChartSpec[] = [
     lines: [
       { label: 'of prompt tokens', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.cache_hit_ratio },
     ],
-    note: ({ results }) => (results.cache_hits_from_engines ? 'from engine counters' : ''),
+    note: ({ snapshot }) => (snapshot.results.cache_hits_from_engines ? 'from engine counters' : ''),
   },
   {
     id: 'queue',
@@ -153,10 +155,6 @@ export class Chart extends TimePanel {
   private readonly lines: LinePlot;
   private readonly facts: [Line, Fact][];
   private readonly note = el('p', { class: 'note' });
-  private readonly scope = el('span', {
-    class: 'scope',
-    title: 'The other gateways are not reporting to this one. They may still be serving requests.',
-  });
   private marks: Mark[] = [];
   private partialPeriods: PartialPeriod[] = [];
 
@@ -178,7 +176,7 @@ export class Chart extends TimePanel {
       fact(legendKey(`series-${line.colour + 1}${line.dash ? '-dashed' : ''}`, line.label)),
     ]);
 
-    this.legend.append(this.scope, el('span', {}, spec.window));
+    this.legend.append(spec.window);
     this.plot.prepend(this.lines.root);
     const readouts = el('dl', { class: 'facts' }, ...this.facts.map(([, { root }]) => root));
     this.body.prepend(el('div', { class: 'readouts' }, readouts, this.note));
@@ -198,7 +196,7 @@ export class Chart extends TimePanel {
 
     const points = timePoints(store, window.from_ms, window.to_ms);
     this.marks = eventMarks(scene, width);
-    this.partialPeriods = partialPeriods(scene, width);
+    this.partialPeriods = this.spec.coversAllGateways ? [] : partialPeriods(scene, width);
 
     const series = [];
     for (const [line, readout] of this.facts) {
@@ -206,29 +204,43 @@ export class Chart extends TimePanel {
       const isHidden = line.isOptional === true && !values.some(Boolean);
       series.push(isHidden ? values.fill(null) : values);
       readout.root.hidden = isHidden;
-      setFact(readout, this.spec.format(line.value(entry), entry));
+      setText(readout.value, this.spec.format(line.value(entry), entry));
     }
 
     const times = points.map(({ t_ms }) => t_ms);
     this.lines.draw(scene, width, times, series);
-    setText(this.note, this.spec.note?.(entry.snapshot) ?? '');
-    setText(this.scope, describeScope(entry));
+    setRich(this.note, this.spec.note?.(entry) ?? '');
     return null;
   }
 }
 
-/** Creates the legend for the event marks on a group of charts. */
-export function markLegend(): HTMLElement {
-  const key = (level: keyof typeof SYMBOLS, label: string): HTMLElement =>
-    el('span', { 'data-level': level }, el('span', { class: 'level' }, SYMBOLS[level]), ` ${label}`);
-  return el(
+/** The legend below a group of charts, which explains their shading and their event marks. */
+export class ChartLegend {
+  private readonly scope = el('span', {
+    class: 'scope',
+    hidden: true,
+    title: 'The other gateways are not reporting to this one. They may still be serving requests.',
+  });
+  readonly root = el(
     'p',
-    { class: 'mark-legend', title: 'Point at a mark on a chart to see its events.' },
-    'Events on the charts:',
-    key('info', 'change'),
-    key('warn', 'warning'),
-    key('bad', 'problem'),
+    { class: 'mark-legend' },
+    this.scope,
+    el('span', { title: 'Point at a mark on a chart to see its events.' }, 'Events:'),
+    markKey('info', 'change'),
+    markKey('warn', 'warning'),
+    markKey('bad', 'problem'),
   );
+
+  draw({ entry, store, window }: Scene): void {
+    const scope = describeScope(entry);
+    const hasShading = store.entriesBetween(window.from_ms, window.to_ms).some((one) => describeScope(one) !== '');
+    this.scope.hidden = !hasShading;
+    setText(this.scope, `Shaded periods count only ${scope || 'some gateways'}`);
+  }
+}
+
+function markKey(level: keyof typeof SYMBOLS, label: string): HTMLElement {
+  return el('span', { 'data-level': level }, el('span', { class: 'level' }, SYMBOLS[level]), ` ${label}`);
 }
 
 /** Says how many gateways a snapshot's totals cover, or returns an empty string if they cover all. */
@@ -252,25 +264,9 @@ function partialPeriods(scene: Scene, width: number): PartialPeriod[] {
 
 /** Shades the periods with missing reports, so that a dip is not mistaken for lost traffic, even afterwards. */
 function drawPartialPeriods(context: CanvasRenderingContext2D, periods: PartialPeriod[]): void {
-  context.font = font(11);
-  context.textAlign = 'center';
-  context.textBaseline = 'bottom';
   context.fillStyle = theme().muted;
-  context.strokeStyle = theme().panel;
-  context.lineWidth = 3;
-  context.lineJoin = 'round';
-  context.setLineDash([]);
-
-  for (const { left, right, scope } of periods) {
-    context.globalAlpha = 0.12;
-    context.fillRect(left, MARK_PX, right - left, HEIGHT - MARK_PX);
-    context.globalAlpha = 1;
-    if (context.measureText(scope).width > right - left) continue;
-
-    // The outline keeps the label legible where a line crosses it.
-    context.strokeText(scope, (left + right) / 2, HEIGHT - 5);
-    context.fillText(scope, (left + right) / 2, HEIGHT - 5);
-  }
+  context.globalAlpha = 0.12;
+  for (const { left, right } of periods) context.fillRect(left, MARK_PX, right - left, HEIGHT - MARK_PX);
 }
 
 /** Returns a mark for each cluster of events in the visible time range. */

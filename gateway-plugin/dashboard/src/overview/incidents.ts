@@ -17,13 +17,12 @@ export class Incidents {
   );
   private rows = new Map<string, IncidentRow>();
 
-  /** Shows the incidents in the snapshot at the cursor: either all, or only those about the mesh. */
-  draw({ snapshot, simulated, connection, cursor }: Scene, scope: 'all' | 'mesh'): void {
-    const incidents = snapshot.incidents.filter(({ is_about_mesh }) => scope === 'all' || is_about_mesh);
+  /** Shows `incidents`. Unless `areAll` is set, they are a selection from the snapshot at the cursor. */
+  draw({ snapshot, simulated, connection, cursor }: Scene, incidents: Incident[], areAll: boolean): void {
     // "No incidents" would be false reassurance while disconnected, or if some are filtered out.
-    const isComplete = scope === 'all' && !(connection.kind === 'broken' && cursor.live);
+    const isComplete = areAll && !(connection.kind === 'broken' && cursor.live);
     this.root.hidden = incidents.length === 0 && !isComplete;
-    this.title.classList.toggle('sr', scope === 'mesh');
+    this.title.classList.toggle('sr', incidents.length > 0);
     attr(this.root, 'data-count', String(incidents.length));
     setText(this.title, heading(incidents.length));
 
@@ -96,6 +95,6 @@ class IncidentRow {
     );
     setRich(this.effect, incident.effect);
     setRich(this.action, incident.action);
-    setText(this.changes, describeChanges(incident.changes, simulated));
+    setRich(this.changes, describeChanges(incident.changes, simulated));
   }
 }

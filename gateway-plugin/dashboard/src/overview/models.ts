@@ -1,5 +1,5 @@
 // The summary tiles ("aspects") for one model. With several models, a table compares them and selects the one to show.
-import { attr, el, setText } from '../dom';
+import { attr, el, prose, setRich, setText } from '../dom';
 import { modelName } from '../format';
 import { explain } from '../glossary';
 import { Panel, type Scene } from '../panel';
@@ -10,7 +10,7 @@ import { TOO_OLD, withTables } from '../tables';
 import { ASPECTS, describeShadowMode, lacksWorkers, missesSlo, type AspectSpec, type Bar } from './aspects';
 
 const COLUMNS: Column<ModelView>[] = [
-  { name: 'name', label: 'Model', text: ({ name }) => modelName(name) },
+  { name: 'name', label: 'Model', isId: true, text: ({ name }) => modelName(name) },
   { name: 'slo', label: 'SLO', note: '1 min', isAlarm: missesSlo, text: sloStatus },
   { name: 'headroom', label: 'Workers', isAlarm: lacksWorkers, text: capacityStatus },
   ...resultColumns('10 s'),
@@ -63,7 +63,7 @@ export class Models extends Panel {
     this.table.highlight(model.name);
     setText(this.legend, `${models.length} models`);
 
-    setText(this.name, model.name === '*' ? modelName(model.name) : `Model ${model.name}`);
+    setRich(this.name, model.name === '*' ? modelName(model.name) : `Model ${model.name}`);
     setText(this.about, scene.note + describePool(model));
     const prediction = describeShadowMode(model.results);
     this.shadow.hidden = prediction === null;
@@ -126,7 +126,7 @@ function capacityStatus(model: ModelView): string {
 function createBar({ label, text, fraction }: Bar): HTMLElement {
   const fill = fraction === undefined ? null : el('span', { class: 'fill' });
   fill?.style.setProperty('--share', `${Math.min(1, fraction ?? 0) * 100}%`);
-  return el('li', {}, el('span', {}, label), el('span', {}, text), fill);
+  return el('li', {}, el('span', {}, label), el('span', {}, ...prose(text)), fill);
 }
 
 /** Notes anything unusual about a model's pool. Returns an empty string if all is normal. */

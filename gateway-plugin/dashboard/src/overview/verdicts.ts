@@ -4,8 +4,11 @@ import { el } from '../dom';
 import { moment } from '../format';
 import { explain } from '../glossary';
 import type { Scene } from '../panel';
+import type { Incident } from '../snapshot';
 import { verdictClass } from '../theme';
 import { Card, unknown, type Answer } from './card';
+
+type Verdict = Pick<Answer, 'word' | 'why'>;
 
 export class Verdicts {
   private readonly serving = new Card('serving', explain('serving', 'Are requests served?'));
@@ -16,13 +19,21 @@ export class Verdicts {
     for (const card of [this.serving, this.mesh]) card.show(unknown(why));
   }
 
-  draw({ snapshot, cursor, connection, simulated, quiet_ms }: Scene): void {
-    const { verdict } = snapshot;
+  /** `listed` are the incidents that the page shows below the cards. */
+  draw({ snapshot, cursor, connection, simulated, quiet_ms }: Scene, listed: Incident[]): void {
+    const serving = withoutRepetition(snapshot.serving, listed);
+    const verdict = withoutRepetition(snapshot.verdict, listed);
     const isPast = !cursor.live && connection.kind !== 'playback';
     const past = isPast ? moment(snapshot.t_ms, simulated) : null;
-    this.serving.show(displayedVerdict(snapshot.serving, connection, isPast, quiet_ms), past);
+    this.serving.show(displayedVerdict(serving, connection, isPast, quiet_ms), past);
     this.mesh.show(displayedVerdict(verdict, connection, isPast, quiet_ms), past);
   }
+}
+
+/** Replaces the part of a verdict's reason that one of the `listed` incidents already says. */
+function withoutRepetition({ word, why }: Verdict, listed: Incident[]): Verdict {
+  const incident = listed.find(({ what }) => why.includes(what));
+  return { word, why: incident ? why.replace(incident.what, 'see the incident below') : why };
 }
 
 export function crashMessage(why: string): string {
@@ -34,7 +45,7 @@ export function crashMessage(why: string): string {
  * the page has crashed, every verdict is unknown.
  */
 export function displayedVerdict(
-  { word, why }: { word: string; why: string },
+  { word, why }: Verdict,
   connection: Connection,
   isPast: boolean,
   quiet_ms: number,

@@ -1,5 +1,5 @@
 // The filterable event log. Clicking an event moves the time cursor to it.
-import { el, setText } from '../dom';
+import { el, identifier, prose, setText } from '../dom';
 import { moment, pluralize } from '../format';
 import { Panel, type Scene } from '../panel';
 import type { EventView, Level } from '../snapshot';
@@ -100,10 +100,12 @@ export class Events extends Panel {
 
 /** Returns an event's text with the gateway name in bold. The name is prepended if the text lacks it. */
 function highlightGateway({ gateway, text }: EventView): (Node | string)[] {
-  if (gateway === null) return [text];
+  if (gateway === null) return prose(text);
+
+  const name = el('b', {}, identifier(gateway));
   const start = text.indexOf(gateway);
-  if (start < 0) return [el('b', {}, gateway), ` ${text}`];
-  return [text.slice(0, start), el('b', {}, gateway), text.slice(start + gateway.length)];
+  if (start < 0) return [name, ...prose(` ${text}`)];
+  return [...prose(text.slice(0, start)), name, ...prose(text.slice(start + gateway.length))];
 }
 
 function describeMatches(matches: number, total: number): string {

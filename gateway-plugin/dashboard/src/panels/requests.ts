@@ -1,6 +1,6 @@
 // Lists recent, slow or failed requests from all gateways, and explains the routing decision for a selected one.
 // Snapshots do not contain individual requests, so this page polls a live gateway.
-import { el, setText } from '../dom';
+import { el, setRich, setText } from '../dom';
 import { count, duration, modelName, moment, wholePercent } from '../format';
 import { Panel, type Scene } from '../panel';
 import type { FoundRequests, RequestView } from '../snapshot';
@@ -12,7 +12,7 @@ const POLL_MS = 5000;
 const FAILED_ENDINGS = ['failed', 'refused', 'rejected', 'empty'];
 
 const COLUMNS: Column<RequestView>[] = [
-  { name: 'id', label: 'Request', text: ({ id }) => id },
+  { name: 'id', label: 'Request', isId: true, text: ({ id }) => id },
   {
     name: 'time',
     label: 'Time',
@@ -20,12 +20,10 @@ const COLUMNS: Column<RequestView>[] = [
     text: ({ unix_ms }) => moment(unix_ms, false, false),
   },
   { name: 'ending', label: 'Result', text: describeResult, isAlarm: hasFailed },
-  { name: 'status', label: 'Status', text: ({ status }) => String(status ?? '–'), isAlarm: hasFailed },
-  { name: 'error', label: 'Error', text: ({ error }) => error ?? '–' },
-  { name: 'gateway', label: 'Gateway', text: ({ gateway }) => gateway },
-  { name: 'model', label: 'Model', text: ({ model }) => modelName(model ?? '–') },
-  { name: 'tenant', label: 'Tenant', text: ({ tenant }) => tenant ?? '–' },
-  { name: 'worker', label: 'Worker', text: ({ worker }) => worker ?? '–' },
+  { name: 'gateway', label: 'Gateway', isId: true, text: ({ gateway }) => gateway },
+  { name: 'model', label: 'Model', isId: true, text: ({ model }) => modelName(model ?? '–') },
+  { name: 'tenant', label: 'Tenant', isId: true, text: ({ tenant }) => tenant ?? '–' },
+  { name: 'worker', label: 'Worker', isId: true, text: ({ worker }) => worker ?? '–' },
   { name: 'reason', label: 'Reason', text: ({ reason }) => reason ?? '–' },
   { name: 'prompt', label: 'Prompt', note: 'tokens', ...numeric(({ prompt_tokens }) => prompt_tokens, count) },
   { name: 'cached', label: 'Hit rate', note: 'cache', ...numeric(cacheHitRate, wholePercent) },
@@ -106,14 +104,14 @@ export class Requests extends Panel {
     const result = await fetchRequests(this.order.value);
     if (this.polled_ms !== started_ms) return;
     this.table.draw(typeof result === 'string' ? [] : result.requests);
-    setText(this.note, statusLine(result));
+    setRich(this.note, statusLine(result));
   }
 
   /** Opens the explanation for a request. `row` is the table row to highlight, if the request was picked there. */
   private async explain(id: string, row: RequestView | null): Promise<void> {
     this.selectedId = id;
     this.table.highlight(row && rowId(row));
-    setText(this.title, `Request ${id}`);
+    setRich(this.title, `Request ${id}`);
     setText(this.text, 'Querying the gateways.');
     this.details.hidden = false;
     this.details.focus();
@@ -140,8 +138,11 @@ export function hasFailed({ ending, status }: Pick<RequestView, 'ending' | 'stat
   return FAILED_ENDINGS.includes(ending ?? '') || (status ?? 0) >= 300;
 }
 
-function describeResult({ ending, worker }: RequestView): string {
-  return ending ?? (worker === null ? 'queued' : 'in flight');
+/** Says how a request ended, followed by its status and error if it failed. */
+function describeResult(request: RequestView): string {
+  const { ending, worker, status, error } = request;
+  const parts = [ending ?? (worker === null ? 'queued' : 'in flight'), hasFailed(request) && status, error];
+  return parts.filter(Boolean).join(' ');
 }
 
 function describeUnrouted({ ending, status, error, queue_ms }: RequestView): string {

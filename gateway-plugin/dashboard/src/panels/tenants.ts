@@ -13,14 +13,15 @@ interface Row extends TenantView {
 }
 
 const COLUMNS: Column<Row>[] = [
-  { name: 'name', label: 'Tenant', text: ({ name }) => name },
-  { name: 'model', label: 'Model', text: ({ model }) => modelName(model) },
+  { name: 'name', label: 'Tenant', isId: true, text: ({ name }) => name },
+  { name: 'model', label: 'Model', isId: true, text: ({ model }) => modelName(model) },
   {
     name: 'load',
     label: 'Load',
-    note: 'of model, 1 min',
+    note: '1 min',
     hint: "This tenant's fraction of the model's queued and running requests.",
     ...numeric(({ load_fraction }) => load_fraction, percent),
+    bar: ({ load_fraction }) => load_fraction,
   },
   ...resultColumns(),
   {

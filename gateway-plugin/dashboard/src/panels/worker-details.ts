@@ -1,9 +1,9 @@
 // The detail view for one worker, including its "coverage": the blocks that each gateway's replica believes it has
 // cached. Replicas that agree have the same digest. Blocks last used before the "watermark" are evicted.
 import { hatch, surface } from '../canvas';
-import { TextTable, attr, el, setText } from '../dom';
+import { TextTable, attr, el, setIdentifier, setRich } from '../dom';
 import { describeFeed } from '../feeds';
-import { count, duration } from '../format';
+import { count, duration, wholePercent } from '../format';
 import { explain, withTooltip } from '../glossary';
 import { legendKey } from '../legend';
 import type { Scene } from '../panel';
@@ -24,6 +24,19 @@ const LABELS = {
       'Up: receiving requests. Starting, drained and asleep are normal states. Down: failing health checks. ' +
         'Stalled: has requests but makes no progress. Ejected: avoided for a while, because it fails far more requests than its pool.',
     ),
+  uptime: () => 'Uptime',
+  restarts: () => 'Restarts, last hour',
+  p99: () => 'TTFT p99, last minute',
+  external: () =>
+    withTooltip(
+      'External requests',
+      'Requests from outside the mesh: from clients that bypass Covey, or from unreachable gateways.',
+    ),
+  budget: () =>
+    withTooltip(
+      'KV budget',
+      'The cache size that admission control assumes. It falls below 100 % if conversations evict each other.',
+    ),
   blocks: () => explain('block', 'Blocks'),
   replicas: () => explain('replica', 'Replicas'),
   lag: () => withTooltip('Lag', "How far apart the replicas' newest blocks for this worker are, as last reported."),
@@ -41,9 +54,17 @@ const LABELS = {
   queued: () => explain('queued', 'Queued'),
 };
 
+/** The values under each heading. */
+const GROUPS: Record<string, (keyof typeof LABELS)[]> = {
+  Worker: ['address', 'state', 'uptime', 'restarts', 'incarnation'],
+  Load: ['p99', 'computed', 'output', 'queued', 'external'],
+  Cache: ['capacity', 'budget', 'blocks', 'watermark', 'cut'],
+  Replication: ['replicas', 'lag', 'feed', 'owner', 'standby', 'feedlag', 'about'],
+};
+
 export class WorkerDetails {
   private readonly title = el('h3', { id: 'worker-title' });
-  private readonly list = el('dl');
+  private readonly groups = el('div', { class: 'groups' });
   private readonly values = new Map<string, HTMLElement>();
   private readonly table = new TextTable('Coverage in each replica', () => this.coverageTable());
   private readonly closeButton = el('button', { type: 'button' }, 'Close');
@@ -57,7 +78,7 @@ export class WorkerDetails {
     legendKey('bar-differs', 'differs'),
     legendKey('hatched', 'unknown'),
   );
-  private readonly content = el('div', {}, this.list, this.coverage, this.table.root);
+  private readonly content = el('div', {}, this.groups, this.coverage, this.table.root);
   readonly root = el(
     'section',
     { class: 'selection worker-details', tabindex: -1, 'aria-labelledby': 'worker-title', hidden: true },
@@ -67,10 +88,14 @@ export class WorkerDetails {
   private shown: [ListedWorker, MeshSnapshot] | null = null;
 
   constructor(close: () => void) {
-    for (const [name, label] of Object.entries(LABELS)) {
-      const value = el('dd');
-      this.values.set(name, value);
-      this.list.append(el('div', { 'data-value': name }, el('dt', {}, label()), value));
+    for (const [heading, names] of Object.entries(GROUPS)) {
+      const list = el('dl');
+      for (const name of names) {
+        const value = el('dd');
+        this.values.set(name, value);
+        list.append(el('div', { 'data-value': name }, el('dt', {}, LABELS[name]()), value));
+      }
+      this.groups.append(el('section', {}, el('h4', {}, heading), list));
     }
 
     this.closeButton.addEventListener('click', close);
@@ -84,10 +109,10 @@ export class WorkerDetails {
     const texts: Record<string, string | null> = formatValues(worker, scene);
     this.shown = [worker, scene.snapshot];
     this.root.hidden = this.content.hidden = false;
-    setText(this.title, worker.id);
+    setIdentifier(this.title, worker.id);
 
     for (const [name, value] of this.values) {
-      setText(value, texts[name] ?? '');
+      setRich(value, texts[name] ?? '');
       if (value.parentElement) value.parentElement.hidden = texts[name] === null;
     }
     drawCoverageBars(this.bars, worker, scene);
@@ -96,7 +121,7 @@ export class WorkerDetails {
 
   showMissing(id: string): void {
     this.content.hidden = true;
-    setText(this.title, `${id} is not listed at this moment`);
+    setRich(this.title, `${id} is not listed at this moment`);
   }
 
   /** Returns the accessible text version of the coverage bars. */
@@ -125,11 +150,17 @@ function formatValues(worker: ListedWorker, scene: Scene): Record<keyof typeof L
   const hasEvicted = watermarks.length > 0;
   const evictionAge_ms = Math.max(0, scene.snapshot.t_ms - Math.max(...watermarks));
   const feed = worker.feed ? describeFeed(worker.feed) : null;
+  const budget = worker.kv_budget_percent;
   const capacitySource = worker.capacity_source ? `, ${worker.capacity_source}` : '';
 
   return {
     address: worker.url ?? 'not configured on this gateway',
     state: stateOf(worker),
+    uptime: duration(worker.uptime_ms ?? null),
+    restarts: count(worker.restarts ?? null),
+    p99: worker.results && duration(worker.results.ttft_p99_ms),
+    external: count(worker.external_requests ?? null),
+    budget: typeof budget === 'number' ? `${wholePercent(budget / 100)} of the cache` : null,
     blocks: reports.length === 0 ? '–' : count(blocksMax),
     replicas: describeAgreement(summary, worker.differs),
     lag: newestTimes.length < 2 ? null : spread(newestTimes),

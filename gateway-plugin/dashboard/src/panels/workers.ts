@@ -1,8 +1,6 @@
 // The workers page: a sortable table, a search across the whole fleet, and the selected worker's details.
 import { el, setText } from '../dom';
-import { describeFeed } from '../feeds';
-import { count, duration, wholePercent } from '../format';
-import { TERMS } from '../glossary';
+import { count, pluralize, wholePercent } from '../format';
 import { Panel, type Scene } from '../panel';
 import { resultColumns } from '../results';
 import { LiveSearch, searchSnapshot, stateOf, type SearchResult } from '../search';
@@ -11,6 +9,8 @@ import { Table, numeric, sorted, type Column } from '../table';
 import { TOO_OLD, withTables } from '../tables';
 import { WorkerDetails } from './worker-details';
 
+/** IDs up to this length, such as addresses, get a narrow column. */
+const SHORT_ID_CHARS = 22;
 const FAILING_STATES = ['down', 'stalled', 'ejected'];
 
 /** The columns that the gateway can rank the whole fleet by, each with a description of the top workers. */
@@ -22,60 +22,29 @@ const RANKINGS: Record<string, string> = {
   cached: 'the lowest cache hit rate',
 };
 
+/** What an operator scans. Everything else is in the worker's details. */
 const COLUMNS: Column<ListedWorker>[] = [
-  { name: 'name', label: 'Worker', text: ({ id }) => id },
-  { name: 'zone', label: 'Zone', text: ({ zone }) => zone ?? '–' },
+  { name: 'name', label: 'Worker', isId: true, text: ({ id }) => id },
+  { name: 'zone', label: 'Zone', isId: true, text: ({ zone }) => zone ?? '–' },
+  { name: 'state', label: 'State', text: describeState, word: stateColour },
+  ...resultColumns().filter(({ name }) => name !== 'p99'),
   {
-    name: 'state',
-    label: 'State',
-    text: describeState,
-    isAlarm: (worker) => FAILING_STATES.includes(stateOf(worker)) || worker.slowness !== null || worker.differs,
-  },
-  ...resultColumns(),
-  { name: 'flight', label: 'In flight', note: 'requests, now', ...numeric(({ requests }) => requests, count) },
-  {
-    name: 'limit',
-    label: 'Limit',
-    note: 'requests',
-    hint: 'The concurrency limit: the most requests that all gateways together may send this worker.',
-    ...numeric(({ concurrency_limit }) => concurrency_limit ?? null, count),
-  },
-  {
-    name: 'external',
-    label: 'External',
-    note: 'requests',
-    hint: 'Requests from outside the mesh: from clients that bypass Covey, or from unreachable gateways.',
-    ...numeric(({ external_requests }) => external_requests ?? null, count),
+    name: 'flight',
+    label: 'In flight',
+    note: 'now',
+    hint: 'The requests that all gateways together have sent this worker, and the concurrency limit if there is one.',
+    value: ({ requests }) => requests,
+    text: ({ requests, concurrency_limit: limit }) =>
+      limit ? `${count(requests)} of ${count(limit)}` : count(requests),
+    bar: ({ requests, concurrency_limit: limit }) => (limit ? requests / limit : null),
   },
   {
     name: 'usage',
     label: 'KV usage',
-    note: 'of cache',
+    note: 'now',
     hint: 'The part of the KV cache that running requests occupy, according to the engine.',
-    ...numeric(({ kv_usage_percent }) => toRatio(kv_usage_percent), wholePercent),
-  },
-  {
-    name: 'budget',
-    label: 'KV budget',
-    note: 'of cache',
-    hint: 'The cache size that admission control assumes. It falls below 100 % if conversations evict each other.',
-    lowestFirst: true,
-    ...numeric(({ kv_budget_percent }) => toRatio(kv_budget_percent), wholePercent),
-  },
-  { name: 'uptime', label: 'Uptime', lowestFirst: true, ...numeric(({ uptime_ms }) => uptime_ms ?? null, duration) },
-  {
-    name: 'restarts',
-    label: 'Restarts',
-    note: 'last hour',
-    hint: 'The restarts that this gateway has seen in the last hour.',
-    ...numeric(({ restarts }) => restarts ?? null, count),
-  },
-  {
-    name: 'feed',
-    label: 'KV events',
-    hint: TERMS.feed,
-    text: ({ feed }) => (feed ? describeFeed(feed).state : '–'),
-    isAlarm: ({ feed }) => feed?.state === 'stale',
+    ...numeric(kvUsage, wholePercent),
+    bar: kvUsage,
   },
 ];
 
@@ -137,6 +106,10 @@ export class Workers extends Panel {
     const result = queriesGateway ? this.search.find(snapshot, text, ranking) : searchSnapshot(snapshot, text);
 
     this.table.draw(result.workers);
+    this.root.classList.toggle(
+      'short-ids',
+      snapshot.workers.every(({ id }) => id.length <= SHORT_ID_CHARS),
+    );
     setText(this.note, scene.note + statusLine(result, text, column));
     this.showDetails(result.workers, scene);
     return null;
@@ -198,15 +171,30 @@ export class Workers extends Panel {
   }
 }
 
-function toRatio(percent: number | null | undefined): number | null {
-  return typeof percent === 'number' ? percent / 100 : null;
+function kvUsage({ kv_usage_percent }: ListedWorker): number | null {
+  return typeof kv_usage_percent === 'number' ? kv_usage_percent / 100 : null;
+}
+
+/** Lists what is wrong with a worker, apart from its state. */
+function problemsOf({ slowness, differs, feed }: ListedWorker): string[] {
+  const problems = [];
+  if (slowness !== null) problems.push(`${Math.round(slowness)}×\u00a0slower`);
+  if (differs) problems.push('replicas differ');
+  if (feed?.state === 'stale') problems.push('KV events stale');
+  return problems;
 }
 
 function describeState(worker: ListedWorker): string {
-  const parts = [stateOf(worker)];
-  if (worker.slowness !== null) parts.push(`${Math.round(worker.slowness)}× slower`);
-  if (worker.differs) parts.push('replicas differ');
+  const parts = [stateOf(worker), ...problemsOf(worker)];
+  if (worker.restarts > 0) parts.push(`${worker.restarts}\u00a0${pluralize(worker.restarts, 'restart')}`);
   return parts.join(', ');
+}
+
+function stateColour(worker: ListedWorker): string {
+  const state = stateOf(worker);
+  if (FAILING_STATES.includes(state)) return 'failing';
+  if (problemsOf(worker).length > 0) return 'warning';
+  return state === 'up' ? 'served' : 'unknown';
 }
 
 /** Says how many workers matched, and which ones are listed if the table is incomplete. */

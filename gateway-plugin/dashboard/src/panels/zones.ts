@@ -12,7 +12,7 @@ interface ZoneRow extends ZoneView {
 }
 
 const COLUMNS: Column<ZoneRow>[] = [
-  { name: 'name', label: 'Zone', text: ({ name }) => name },
+  { name: 'name', label: 'Zone', isId: true, text: ({ name }) => name },
   {
     name: 'gateways',
     label: 'Gateways',

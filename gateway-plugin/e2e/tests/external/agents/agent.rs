@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::script::{ANSWER, FILES, QUESTIONS};
 use crate::kit::*;
 
-const PICTURE: &[u8] = include_bytes!("../../../../dashboard/docs/narrow.png");
+const PICTURE: &[u8] = include_bytes!("../../../../dashboard/docs/light.png");
 /// An agent retries failed requests for minutes.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 

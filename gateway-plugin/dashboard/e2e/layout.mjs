@@ -1,0 +1,105 @@
+// Checks the layout of every page, with small and large fleets and long IDs, at desktop, tablet and phone widths.
+//
+// `SHOTS=DIR` also saves screenshots in both themes.
+import assert from 'node:assert/strict';
+import { after, before, test } from 'node:test';
+
+import { serve } from '../tools/fake.mjs';
+import { PAGES, launch, layoutProblems, open, visit } from './browser.mjs';
+
+const WIDTHS = [1440, 820, 390];
+/** Panels are drawn only while they are near the viewport. */
+const HEIGHT = 5000;
+const SHOT_HEIGHT_MAX = 2400;
+const ZONES = ['europe-west4-a', 'us-central1-b'];
+const HEALTHY = { past: 15 };
+const PARTITIONED = { past: 35 };
+
+const lossyLink = (from, to) => (from + to === 3 && from * to === 2 ? { loss_permille: 52, rtt_us: 145_000 } : null);
+
+const FLEETS = {
+  'small-addresses': { ...HEALTHY, gateways: 3, workers: 5, naming: 'addresses' },
+  'small-pods-zones-partition': {
+    ...PARTITIONED,
+    gateways: 5,
+    workers: 5,
+    naming: 'pods',
+    zones: ZONES,
+    path: lossyLink,
+  },
+  'large-pods-zones': {
+    ...HEALTHY,
+    gateways: 16,
+    workers: 240,
+    naming: 'pods',
+    zones: ZONES,
+    models: 3,
+    path: lossyLink,
+  },
+  'large-addresses-partition': {
+    ...PARTITIONED,
+    gateways: 64,
+    workers: 240,
+    naming: 'addresses',
+    outage: true,
+    shadow: true,
+  },
+};
+
+let browser;
+before(async () => {
+  browser = await launch();
+});
+after(async () => {
+  await browser?.close();
+});
+
+async function saveShots(page, name) {
+  if (!process.env.SHOTS) return;
+  const { width, height } = await page.locator('#app').boundingBox();
+  const clip = { x: 0, y: 0, width, height: Math.min(height, SHOT_HEIGHT_MAX) };
+  for (const colorScheme of ['dark', 'light']) {
+    await page.emulateMedia({ colorScheme });
+    await page.screenshot({ path: `${process.env.SHOTS}/${name}-${colorScheme}.png`, clip });
+  }
+}
+
+for (const [fleet, options] of Object.entries(FLEETS)) {
+  test(`nothing overlaps, overflows or breaks within an ID: ${fleet}`, async () => {
+    const fake = await serve(options);
+    fake.freeze();
+    const { page, wrong, close } = await open(browser, fake.url, { height: HEIGHT });
+    try {
+      const problems = [];
+      for (const width of WIDTHS) {
+        await page.setViewportSize({ width, height: HEIGHT });
+        for (const name of PAGES) {
+          await visit(page, name);
+          if (name === 'workers') await page.locator('#workers tbody button').first().click();
+          if (name === 'requests') await page.waitForSelector('#requests td');
+
+          problems.push(...(await layoutProblems(page)).map((problem) => `${name} at ${width} px: ${problem}`));
+          await saveShots(page, `${fleet}-${name}-${width}`);
+        }
+      }
+      assert.equal([...new Set(problems), ...wrong].join('\n'), '');
+    } finally {
+      await close();
+      fake.close();
+    }
+  });
+}
+
+test('the check finds each kind of problem', async () => {
+  const page = await browser.newPage({ viewport: { width: 390, height: 400 } });
+  await page.setContent(`
+    <p style="width: 60px; overflow-wrap: anywhere">10.0.12.34:8000</p>
+    <p style="margin-bottom: -30px">above</p><p>below</p>
+    <div class="panel" style="width: 20px">sideways</div>`);
+  assert.deepEqual((await layoutProblems(page)).toSorted(), [
+    '"10.0.12.34:8000" is broken across lines',
+    '"above" overlaps "below"',
+    '"sideways" leaves its box',
+  ]);
+  await page.close();
+});
