@@ -139,6 +139,10 @@ impl SnapshotBuilder {
         for (row, health) in gateways.iter_mut().zip(healths) {
             row.health = health;
         }
+        if let Some(previous) = &self.previous {
+            let elapsed_ms = input.t_ms.saturating_sub(previous.t_ms);
+            gateways::continue_silences(&mut gateways, &previous.gateways, elapsed_ms);
+        }
         let network = self
             .network
             .update(self.assessor.now_ms, &mut gateways, &has_fresh_report);

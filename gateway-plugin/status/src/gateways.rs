@@ -76,6 +76,26 @@ pub(super) fn keep_zones(rows: &mut [GatewayView], previous: &[GatewayView]) {
     }
 }
 
+/// Makes each silence grow by the `elapsed_ms` since the `previous` rows. Gateways tell each other when they last heard
+/// from a peer, and each retelling omits its own transit time, so the reported silence grows too slowly on slow links.
+pub(super) fn continue_silences(
+    rows: &mut [GatewayView],
+    previous: &[GatewayView],
+    elapsed_ms: u64,
+) {
+    for row in rows {
+        // After a silence that is shorter than `elapsed_ms`, the gateway has been heard from in between.
+        let Some(silent_ms) = row.health.silent_ms.filter(|ms| *ms > elapsed_ms) else {
+            continue;
+        };
+
+        let earlier = previous.iter().find(|earlier| earlier.name == row.name);
+        if let Some(earlier_ms) = earlier.and_then(|earlier| earlier.health.silent_ms) {
+            row.health.silent_ms = Some(silent_ms.max(earlier_ms + elapsed_ms));
+        }
+    }
+}
+
 /// Returns a gateway's report, unless it was sent under a different replica ID than the row's.
 pub(super) fn current_report<'a>(
     view: &'a MeshView,

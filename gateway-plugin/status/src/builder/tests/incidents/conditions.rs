@@ -54,6 +54,21 @@ fn broken_links_show_in_the_conditions_the_reporting_gateways_and_the_recovery()
 }
 
 #[test]
+fn a_silence_grows_with_the_clock_even_if_second_hand_reports_understate_it() {
+    let mut rig = Rig::running();
+    rig.cut(&[0, 1, 2, 3], &[4]);
+    rig.run(10);
+
+    // The reports date the last contact five seconds too late.
+    rig.cuts.values_mut().for_each(|second| *second += 5);
+    assert_eq!(rig.run(10).gateways[4].health.silent_ms, Some(19_100));
+
+    rig.heal();
+    rig.cut(&[0, 1, 2, 3], &[4]);
+    assert_eq!(rig.run(5).gateways[4].health.silent_ms, Some(4_100));
+}
+
+#[test]
 fn the_events_describe_a_partition_only_once() {
     let mut rig = Rig::running();
     rig.cut(&[0, 1, 2], &[3, 4]);
