@@ -54,7 +54,10 @@ function explain(id, answer) {
     .end(`request ${id}\n\nworker  cached  cost\nw1      1600    52 ms\nw2      0       260 ms\n`);
 }
 
-/** Starts the server. */
+/** Returns a copy of a snapshot that keeps a stream alive without changing the page. */
+const repeated = (snapshot) => ({ ...snapshot, seq: snapshot.seq + 1, t_ms: snapshot.t_ms + 1, events: [] });
+
+/** Starts the server. `snapshots` replaces the generated ones, and a live stream then stays at the last of them. */
 export function serve({
   playback = false,
   port = 0,
@@ -66,13 +69,13 @@ export function serve({
   snapshots,
   ...story
 } = {}) {
-  const held = [];
+  const held = [...(snapshots ?? [])];
   const listeners = new Set();
   const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000, ...story });
-  let isFrozen = false;
+  let isFrozen = snapshots !== undefined;
   const beat = () => {
-    mesh.step(isFrozen ? 1 : 1000);
-    const snapshot = mesh.snapshot();
+    if (!isFrozen) mesh.step(1000);
+    const snapshot = isFrozen ? repeated(held.at(-1)) : mesh.snapshot();
     held.push(snapshot);
     if (held.length > 600) held.shift();
     for (const send of listeners) send(snapshot);
@@ -115,7 +118,7 @@ export function serve({
         server,
         url: `http://127.0.0.1:${server.address().port}/`,
         pause: () => clearInterval(timer),
-        /** Keeps sending snapshots, but all but stops the mesh's clock. */
+        /** Keeps sending snapshots, but stops the mesh's clock. */
         freeze: () => {
           isFrozen = true;
         },

@@ -60,6 +60,7 @@ nav:
   - Operate:
       - gateways.md
       - engines.md
+      - dashboard.md
       - operations.md
       - health.md
       - failures.md
