@@ -43,6 +43,8 @@ struct Rig {
     lags_ms: BTreeMap<(usize, usize), u64>,
     /// The packet loss that the first gateway of a pair measures. Other links have no measurement.
     losses_permille: BTreeMap<(usize, usize), u16>,
+    /// Whether the other links also lack a round-trip time, like those outside the sample in a large mesh's reports.
+    samples_links: bool,
     loads: BTreeMap<WorkerId, Load>,
     /// For each disconnected pair of gateways, the second at which their link was cut.
     cuts: BTreeMap<(usize, usize), u64>,
@@ -91,6 +93,9 @@ impl Rig {
     /// Returns the round-trip time, loss and lag that the gateway at index `me` measures for a peer.
     fn replication(&self, me: usize, other: usize) -> PeerStatus {
         let mut peer = status().peers.remove(0);
+        if self.samples_links {
+            peer.rtt_us = None;
+        }
         if let Some(rtt_ms) = self.rtts_ms.get(&(me, other)) {
             peer.rtt_us = Some(rtt_ms * 1_000);
         }

@@ -49,6 +49,7 @@ fn slight_loss_and_bursts_on_one_link_after_another_raise_no_incident() {
 #[test]
 fn loss_is_noticed_in_a_large_mesh_whose_reports_only_sample_the_links() {
     let mut rig = Rig::running();
+    rig.samples_links = true;
     for _ in 0..18 {
         rig.losses_permille = BTreeMap::from([((1, 2), 30), ((3, 4), 200)]);
         rig.run(1);
