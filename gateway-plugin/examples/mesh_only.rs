@@ -7,8 +7,8 @@ use std::error::Error;
 use std::io::{BufRead, Write, stdin, stdout};
 
 use covey::{
-    Config, End, EngineMetrics, Member, MeshSettings, ModelName, NetConfig, Prompt, UnknownWorker,
-    WorkerId, WorkerSpec, derive_hash_key, load_secret,
+    Config, End, EngineMetrics, Member, MeshSettings, ModelName, Prompt, SecretFile, UnknownWorker,
+    WorkerId, WorkerSpec,
 };
 
 /// Routes one prompt, and returns its worker with the tokens that it can reuse there.
@@ -47,17 +47,15 @@ pub(crate) fn run(
         return Err("usage: mesh_only SEED SECRET_FILE MODEL URL,URL,…".into());
     };
 
-    let secret = load_secret(secret_file.as_ref())?;
-    // `covey gateway` derives the same key unless `mesh.hash_key_file` is set.
-    let hash_key = derive_hash_key(&secret);
-    let net = NetConfig::new("127.0.0.1:0".parse()?, vec![seed.clone()], secret);
+    let secret_file = SecretFile::read(secret_file.as_ref())?;
+    let net = secret_file.net_config("127.0.0.1:0".parse()?, vec![seed.clone()]);
 
     let workers: Vec<_> = urls
         .split(',')
         .map(WorkerSpec::parse)
         .collect::<Result<_, _>>()?;
     let mut config = Config::new(workers.clone());
-    config.mesh = MeshSettings::new("mesh-only", net, hash_key)?;
+    config.mesh = MeshSettings::new("mesh-only", net, secret_file.hash_key())?;
     config.models = vec![ModelName::new(model)?];
     config.tokens.block_tokens = Some(16); // Must match the engines' block size.
 

@@ -15,7 +15,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use covey::{Api, Config, Covey, End, Failure, Lease, MeshSettings, NetConfig, WorkerSpec};
+use covey::{Api, Config, Covey, End, Failure, Lease, MeshSettings, SecretFile, WorkerSpec};
 use futures_util::{StreamExt as _, stream};
 
 struct Proxy {
@@ -39,12 +39,10 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         .map(WorkerSpec::parse)
         .collect::<Result<_, _>>()?;
     let mut config = Config::new(workers);
-    if let [name, listen, seeds, secret] = mesh {
-        let seeds = seeds.split(',').map(str::to_owned).collect();
-        let secret = covey::load_secret(secret.as_ref())?;
-        let hash_key = covey::derive_hash_key(&secret);
-        let net = NetConfig::new(listen.parse()?, seeds, secret);
-        config.mesh = MeshSettings::new(name, net, hash_key)?;
+    if let [name, listen, seeds, secret_file] = mesh {
+        let secret_file = SecretFile::read(secret_file.as_ref())?;
+        let net = secret_file.net_config(listen.parse()?, vec![seeds.clone()]);
+        config.mesh = MeshSettings::new(name, net, secret_file.hash_key())?;
     }
 
     // reqwest needs a TLS provider. This call fails harmlessly if one is already installed.

@@ -12,14 +12,13 @@
 //! ```no_run
 //! # use covey::*;
 //! # fn example(tokens: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
-//! let seeds = vec!["gateway-1:7080".to_owned()];
-//! let net = NetConfig::new("10.0.1.2:7080".parse()?, seeds, load_secret("mesh.secret".as_ref())?);
-//! let hash_key = parse_hash_key(&std::fs::read("hash.key")?).ok_or("not a key")?;
+//! let secret_file = SecretFile::read("mesh.secret".as_ref())?; // From `covey init`.
+//! let net = secret_file.net_config("10.0.1.2:7080".parse()?, vec!["gateways.internal".to_owned()]);
 //!
 //! let worker = WorkerId::new("grpc://10.0.0.1:9000", 0)?;
 //! let mut config = Config::new(vec![WorkerSpec::new(worker.clone())]);
 //! config.models = vec![ModelName::new("my-model")?];
-//! config.mesh = MeshSettings::new("gateway-2", net, hash_key)?;
+//! config.mesh = MeshSettings::new("gateway-2", net, secret_file.hash_key())?;
 //! let member = Member::start(config)?;
 //! member.report_metrics(&worker, EngineMetrics::default().with_cache_tokens(1_000_000));
 //!
@@ -65,7 +64,6 @@
 
 #[cfg(feature = "routing")]
 mod capture;
-mod hash_key;
 mod member;
 #[cfg(feature = "routing")]
 mod runtime;
@@ -75,7 +73,7 @@ mod supervisor;
 
 pub use covey_crdt::hash::HashKey;
 pub use covey_crdt::id::{ModelName, WorkerId, ZoneName};
-pub use covey_mesh_net::{NetConfig, Secrets, StateConfig, derive_hash_key, load_secret};
+pub use covey_mesh_net::{NetConfig, SecretFile, Secrets, StateConfig};
 pub use covey_prompt::{Api, Content, Request, Subset, Tenant, Usage, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
@@ -85,7 +83,6 @@ pub use covey_router::{
     RoutingMode, TokenSettings, Transfer, UnknownWorker, WorkerSpec,
 };
 
-pub use self::hash_key::parse_hash_key;
 pub use self::member::{IntoRequest, Leaving, Lookup, Member, Prompt};
 #[cfg(feature = "routing")]
 pub use self::runtime::Covey;

@@ -18,7 +18,8 @@ use covey_engine::EventReader;
 use covey_engine::payload;
 use covey_mesh::inspection::StoredPage;
 use covey_testbed::client::Client;
-use covey_testbed::fleet::{ADMIN_TIMEOUT, Fleet, HASH_KEY};
+use covey_testbed::fleet::{ADMIN_TIMEOUT, Fleet};
+use covey_testbed::launch::Mesh;
 use covey_testbed::report::ViewComparison;
 use covey_testbed::until;
 use covey_worker::http::History;
@@ -186,7 +187,7 @@ impl<'a> CacheReplay<'a> {
     fn new(events: &'a BTreeMap<u64, Bytes>) -> Self {
         Self {
             events,
-            reader: EventReader::with_key(BLOCK_TOKENS, HashKey::new(HASH_KEY)),
+            reader: EventReader::with_key(BLOCK_TOKENS, HashKey::new(Mesh::HASH_KEY)),
             position: 0,
             cached: Vec::new(),
         }
@@ -295,7 +296,7 @@ mod tests {
             ..EngineConfig::default()
         };
         let (mut engine, mut events) = (Engine::new(config), BTreeMap::new());
-        let mut reader = EventReader::with_key(BLOCK_TOKENS, HashKey::new(HASH_KEY));
+        let mut reader = EventReader::with_key(BLOCK_TOKENS, HashKey::new(Mesh::HASH_KEY));
         for number in 0..20_u32 {
             let at = |ms: u64| MonoTime::from_ms(u64::from(number) * 10_000 + ms);
             let prompt: Vec<u32> = (0..300).map(|token| token + number * 1_000).collect();

@@ -285,28 +285,22 @@ def check_own_secret():
     """Rotates the user's Secret as the guide describes, and then replaces the pods of the StatefulSet."""
     before = pods(namespace="gateways")
     prompts = cached("covey.gateways")
-    old = get("secret mesh -n gateways")["data"]["mesh.secret"]
-    new = base64.b64encode(secrets.token_hex(32).encode()).decode()
-    steps = [
-        {"mesh.next.secret": new},
-        {"mesh.secret": new, "mesh.next.secret": None, "mesh.previous.secret": old},
-        {"mesh.previous.secret": None},
-    ]
+    file = WORK / "guide/mesh.secret"
     volumes = [
         Path("/var/lib/kubelet/pods", pod["metadata"]["uid"], "volumes/kubernetes.io~projected/secrets")
         for pod in get("pods -n gateways")["items"]
     ]
 
     with Load("covey.gateways") as load:
-        for number, step in enumerate(steps):
-            run(f"kubectl -n gateways patch secret mesh --patch '{json.dumps({'data': step})}'")
+        for step in ("accept", "present", "revoke"):
+            run(f"{Path(os.environ['SIM']).with_name('covey')} rotate-secret {step} {file}")
+            patch = {"data": {"mesh.secret": base64.b64encode(file.read_bytes()).decode()}}
+            run(f"kubectl -n gateways patch secret mesh --patch '{json.dumps(patch)}'")
             # Annotating a pod makes the kubelet refresh its Secret volumes sooner.
-            run(f"kubectl -n gateways annotate pods --all --overwrite step={number}")
+            run(f"kubectl -n gateways annotate pods --all --overwrite step={step}")
             until(
                 "the files have changed",
-                lambda step=step: all(
-                    (volume / name).exists() == bool(step[name]) for volume in volumes for name in step
-                ),
+                lambda: all((volume / "mesh.secret").read_bytes() == file.read_bytes() for volume in volumes),
             )
             expect(converged(namespace="gateways") == before, "the pods have not been replaced", quiet=True)
 

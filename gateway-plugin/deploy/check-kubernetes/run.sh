@@ -4,7 +4,7 @@
 #
 # Environment variables:
 #   IMAGE  The gateway image, in buildah's storage. By default, `make image` builds it.
-#   SIM    The covey-sim binary that runs the workers. Defaults to the one from `make dist`.
+#   SIM    The covey-sim binary that runs the workers, next to covey. Defaults to the one from `make dist`.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 

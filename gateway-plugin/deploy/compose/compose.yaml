@@ -9,7 +9,7 @@ services:
   covey:
     image: localhost/covey
     command: [gateway, --config=/etc/covey/covey.toml, --listen=0.0.0.0:8080, --admin-listen=0.0.0.0:9080]
-    # Only the owner of the secret files may read them.
+    # Only the owner of the secret file may read it.
     user: "${COVEY_USER:-65532}"
     volumes:
       - ./config:/etc/covey:ro

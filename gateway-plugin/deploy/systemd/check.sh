@@ -57,7 +57,7 @@ echo 'root:x:0:' > "$root/etc/group"
 # Without a machine ID, systemd would treat this as a first boot and enable all the host's services.
 systemd-id128 new > "$root/etc/machine-id"
 cp "$here"/{covey.service,container.sh} "$root/check/"
-cp "$docs/gateways.md" "$root/check/"
+cp "$docs"/{gateways,mesh-mode}.md "$root/check/"
 cat > "$root/etc/systemd/system/check.service" << 'END'
 [Unit]
 SuccessAction=exit-force

@@ -22,7 +22,7 @@ request() { curl --silent --show-error --fail http://10.0.0.1:8080/v1/completion
 
 ip address add 10.0.0.1/24 dev lo
 covey-sim worker --listen 0.0.0.0:8000 --decode-step-ms 20 > /dev/null 2>&1 &
-eval "$(blocks 'One gateway on each host' sh | grep '^covey init')"
+eval "$(grep -m 1 '^covey init' mesh-mode.md)"
 eval "$(blocks systemd sh)"
 eventually request '"max_tokens": 1'
 first=$(pid)
@@ -41,7 +41,7 @@ eventually request '"max_tokens": 1, "model": "other"'
 echo "ok: a reload applies a valid file, and fails with an invalid one"
 
 # The peer knows only the new secret, so it can join only if the running gateway has reloaded the file.
-(umask 077; head -c 32 /dev/urandom | base64 > mesh.secret)
+for step in accept present revoke; do covey rotate-secret "$step" > /dev/null; done
 install -m 640 -g covey-config mesh.secret /etc/covey/new
 mv /etc/covey/new /etc/covey/mesh.secret
 covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7081 \

@@ -5,17 +5,17 @@
 
 use std::fmt::Display;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use crate::cli::args::{Cli, Command, WorkersCommand};
-use crate::config::{Config, ConfigSource, LogFormat};
+use crate::cli::gateway::GatewayArgs;
+use crate::config::{Config, ConfigError, ConfigSource, LogFormat};
 use crate::telemetry::ACCESS_TARGET;
 #[cfg(feature = "otel")]
 use crate::telemetry::otel;
 use crate::{app, cli};
 use covey_command_line::{COULD_NOT_RUN, exit_code};
-use covey_mesh_net::{hash_key_text, load_secret};
 use serde_json::json;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -52,14 +52,16 @@ pub fn main() -> ExitCode {
             let init = async { cli::init::init(&args).map(|text| (true, text)) };
             run_command("init", init, |error| json_error(args.json, error))
         }
-        Command::Gateway(args) => {
-            serve("gateway", args.check.clone(), Box::new(move || args.load()))
+        Command::Gateway(mut args) => {
+            let note = args.choose_file(false);
+            let checked = checked_subject(&args);
+            serve("gateway", note, checked, Box::new(move || args.load()))
         }
-        Command::Picker(args) => serve(
-            "picker",
-            args.gateway.check.clone(),
-            Box::new(move || args.load()),
-        ),
+        Command::Picker(mut args) => {
+            let note = args.gateway.choose_file(args.pool_name.is_some());
+            let checked = checked_subject(&args.gateway);
+            serve("picker", note, checked, Box::new(move || args.load()))
+        }
         Command::Status(args) => run_command("status", cli::status::status(&args), |error| {
             if args.json {
                 format!("{}\n", json!({"verdict": "unknown", "error": error}))
@@ -89,9 +91,10 @@ pub fn main() -> ExitCode {
             let workers = async { cli::workers::workers(&args).await.map(|text| (true, text)) };
             run_command("workers", workers, |error| json_error(is_json, error))
         }
-        Command::HashKey { secret_file } => {
-            let key = load_secret(&secret_file).map(|secret| (true, hash_key_text(&secret) + "\n"));
-            run_command("hash-key", async { key }, |_| String::new())
+        Command::RotateSecret(args) => {
+            let rotate =
+                async { cli::rotate_secret::rotate_secret(&args).map(|text| (true, text)) };
+            run_command("rotate-secret", rotate, |_| String::new())
         }
     }
 }
@@ -135,28 +138,47 @@ fn run_command<E: Display>(
     }
 }
 
-/// Runs a gateway or picker with the configuration from `load`. With `--check` (`check_path`), only validates it.
-fn serve(name: &str, check_path: Option<PathBuf>, load: ConfigSource) -> ExitCode {
+/// Returns the name of what `--check` validates, or `None` without that flag.
+fn checked_subject(args: &GatewayArgs) -> Option<String> {
+    args.check.as_ref()?;
+    Some(match args.file() {
+        Some(path) => path.display().to_string(),
+        None => "the configuration".to_owned(),
+    })
+}
+
+/// Runs a gateway or picker with the configuration from `load`. If `checked` names it, only validates it. `file_note`
+/// is the result of [`GatewayArgs::choose_file`].
+fn serve(
+    name: &str,
+    file_note: Result<Option<&str>, ConfigError>,
+    checked: Option<String>,
+    load: ConfigSource,
+) -> ExitCode {
     let fail = |error: &dyn Display| {
         eprintln!("covey {name}: {error}");
         ExitCode::from(COULD_NOT_RUN)
     };
+
+    // The note comes first, because it explains any error in the file. Standard error is reserved for the log.
+    match file_note {
+        Ok(Some(note)) => print(&format!("covey {name}: {note}\n")),
+        Ok(None) => {}
+        Err(error) => return fail(&error),
+    }
+
     let config = match load() {
         Ok(config) => config,
         Err(error) => return fail(&error),
     };
 
-    if let Some(path) = check_path {
+    if let Some(subject) = checked {
         let state = config.covey.mesh.state.as_ref();
         let unwritable = state.and_then(|state| state_dir_warning(&state.dir));
         for warning in config.warnings().into_iter().chain(unwritable) {
             eprintln!("covey {name}: warning: {warning}");
         }
-        print(&format!(
-            "{} is valid: {}\n",
-            path.display(),
-            config.summary()
-        ));
+        print(&format!("{subject} is valid: {}\n", config.summary()));
         return ExitCode::SUCCESS;
     }
 

@@ -228,7 +228,7 @@ incident_kinds! {
     // The delay gives a new gateway in a large mesh time to fetch its replica.
     Lagging = warning(30_000);
 
-    /// A gateway's secret files need attention. Subject: a [`SecretProblem`]. Detail: the error.
+    /// A gateway's secret file needs attention. Subject: a [`SecretProblem`]. Detail: the error.
     SecretFiles = warning(TRANSIENT_MS).reported(secret_files);
 
     /// A gateway cannot save its replica, or could not restore it. Subject: `save` or `restore`. Detail: the error.
@@ -477,7 +477,7 @@ fn refused(reports: &Reports<'_>) -> Text {
     let (cause, action) = match reports.subject {
         "secret" => (
             "their mesh secrets differ",
-            "Give all gateways the same `--mesh-secret-file`; they reload it automatically. During a rotation, go back one step.",
+            "Give all gateways the same `--mesh-secret-file`; they reload it automatically.",
         ),
         "cluster" => (
             "their cluster names differ",
@@ -485,7 +485,7 @@ fn refused(reports: &Reports<'_>) -> Text {
         ),
         "hash_key" => (
             "their hash keys differ",
-            "Give all gateways the same `mesh.hash_key_file`, and restart the one that differs. Without this setting, the key is derived from the secret at startup.",
+            "Copy the same secret file to all gateways, and restart those whose file you replace.",
         ),
         "version" => (
             "they have no wire version in common",

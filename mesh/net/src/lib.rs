@@ -24,11 +24,12 @@ mod statistics;
 mod tests;
 mod transport;
 
-pub use authentication::key_derivation::{derive_hash_key, hash_key_text};
+pub use authentication::key_derivation::derive_hash_key;
 pub use authentication::secrets::Secrets;
 pub use authentication::wire_versions::WireVersions;
 pub use config::secret_file::{
-    ACCEPTED_SECRETS_MAX, SECRET_BYTES_MAX, SECRET_BYTES_MIN, SecretError, load_secret,
+    ACCEPTED_SECRETS_MAX, InvalidContents, RotationError, RotationStep, SECRET_BYTES_MIN,
+    SecretError, SecretFile,
 };
 pub use config::start_error::StartError;
 pub use config::{Advertise, MeshConfig, NetConfig, StateConfig};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use covey_crdt::timestamp::WallMs;
-use covey_mesh::net_config::split_address;
+use covey_mesh::net_config::Seed;
 
 use crate::authentication::secrets::Secrets;
 use crate::config::start_error::StartError;
@@ -65,11 +65,11 @@ pub(crate) fn open_resources(
     make_membership: MakeMembership,
 ) -> Result<NetResources, StartError> {
     let secrets = Secrets::new(&net.secret, &net.accepted_secrets)?;
-    for seed in &net.seeds {
-        if !matches!(split_address(seed), Ok((_, Some(_)))) {
-            return Err(StartError::Seed { seed: seed.clone() });
-        }
-    }
+
+    // The resolver needs every seed on its own, and with a port.
+    let seeds = Seed::parse_list(&net.seeds)?;
+    let mut config = net.clone();
+    config.seeds = seeds.iter().map(Seed::to_string).collect();
 
     let listen_error = |error| StartError::Listen {
         address: net.listen,
@@ -79,7 +79,7 @@ pub(crate) fn open_resources(
     let bound = port.address().map_err(listen_error)?;
 
     Ok(NetResources {
-        config: net.clone(),
+        config,
         port,
         secrets,
         address: Arc::new(OwnAddress::new(canonical(bound), net.advertise.as_ref())),

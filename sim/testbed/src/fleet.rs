@@ -19,16 +19,12 @@ use serde::Deserialize;
 use crate::client::Client;
 use crate::fault::Fault;
 use crate::haproxy::Haproxy;
-use crate::launch::{
-    Engine, Envoy, Gateway, Mesh, Settings, Switch, Wait, free_address, write_private,
-};
+use crate::launch::{Engine, Envoy, Gateway, Mesh, Settings, Switch, Wait, free_address};
 use crate::load::Targets;
 use crate::method::Method;
 use crate::setup::{Envoys, Setup};
 use crate::{MODEL, command, pinned_command, vllm_admission};
 
-/// The key for the mesh's block hashes. The key is fixed so that this program can compute the same hashes.
-pub const HASH_KEY: [u8; 32] = [0x5a; 32];
 /// The timeout for requests to admin endpoints.
 pub const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an engine waits before publishing a step's KV events.
@@ -219,9 +215,6 @@ impl Fleet {
 
         // If the engines publish KV events, subscribe to them and use the engines' block size.
         if setup.replay_steps.is_some() {
-            let key = self.mesh.secret_file().with_file_name("hash-key");
-            write_private(&key, &HASH_KEY.map(|byte| format!("{byte:02x}")).concat())?;
-            lines.push(format!("mesh.hash_key_file = {key:?}"));
             lines.push(format!("tokens.block_tokens = {BLOCK_TOKENS}"));
             lines.push(self.engines.iter().map(Engine::event_settings).collect());
         }

@@ -26,7 +26,7 @@ admissionControl: false
 # The zone of this release's pods, and of the workers in `workers`. List other zones' workers in `config.workers`.
 # See docs/zones.md.
 zone: ""
-# Gateways outside this release through which the pods also join the mesh, as HOST:PORT.
+# Gateways outside this release through which the pods also join the mesh, as HOST or HOST:PORT.
 extraSeeds: []
 
 image:
@@ -50,8 +50,8 @@ extraArgs: []
 
 secret:
   # Name of an existing Secret. By default, the chart generates a Secret and preserves it across upgrades. Provide your
-  # own if your tool renders the chart without cluster access, as Argo CD does. It must contain mesh.secret, hash.key
-  # and admin.token. During a rotation, it also contains mesh.next.secret or mesh.previous.secret.
+  # own if your tool renders the chart without cluster access, as Argo CD does. It must contain mesh.secret (see
+  # docs/mesh-mode.md) and admin.token.
   existing: ""
   # To rotate the generated mesh.secret, upgrade three times: with `accept`, then `present`, then `none`.
   rotation: none

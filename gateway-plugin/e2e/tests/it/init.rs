@@ -11,7 +11,7 @@ use tempfile::tempdir;
 
 use crate::kit::*;
 
-const FILES: [&str; 3] = ["covey.toml", "mesh.secret", "hash.key"];
+const FILES: [&str; 2] = ["covey.toml", "mesh.secret"];
 
 fn shell(dir: &Path, script: &str) -> Command {
     let mut shell = Command::new("/bin/sh");
@@ -57,8 +57,12 @@ fn without_arguments_the_files_are_valid_and_the_keys_are_new_and_private() {
         let modes = paths
             .each_ref()
             .map(|path| path.metadata().unwrap().permissions().mode() & 0o777);
-        assert_eq!(modes, [0o644, 0o600, 0o600]);
-        keys.extend(paths[1..].iter().map(|path| fs::read(path).unwrap()));
+        assert_eq!(modes, [0o644, 0o600]);
+        let secret_file = fs::read_to_string(&paths[1]).unwrap();
+        let values = secret_file
+            .lines()
+            .filter_map(|line| line.split('"').nth(1));
+        keys.extend(values.map(str::to_owned));
     }
     assert_eq!(keys.len(), 4);
 }
@@ -101,6 +105,7 @@ fn invalid_arguments_and_failed_writes_leave_nothing() {
     for (flags, words) in [
         ("--worker ftp://a", "--worker"),
         ("--worker http://a:1,http://a:1", "listed twice"),
+        ("--seed ,", "at least one"),
         ("--seed a:b", "expected HOST or HOST:PORT"),
         ("--seed 0.0.0.0:7080", "cannot connect"),
         ("--seed a:1,localhost:1", "loopback"),
@@ -138,7 +143,20 @@ fn on_several_hosts_only_the_mesh_port_is_exposed() {
         settings.mesh.seeds,
         ["10.0.0.1:7080", "[fd00::1]:7080", "b:7080"]
     );
-    assert_eq!(settings.mesh.listen.to_string(), "[::]:7080");
+    assert_eq!(settings.mesh.listen.unwrap().to_string(), "[::]:7080");
+}
+
+#[test]
+fn a_single_address_as_the_seed_gets_advice() {
+    for (seeds, has_advice) in [
+        ("10.0.0.1", true),
+        ("10.0.0.1,10.0.0.2", false),
+        ("name", false),
+    ] {
+        let script = format!("covey init --worker http://a:1 --seed {seeds}");
+        let text = printed(tempdir().unwrap().path(), &script);
+        assert_eq!(text.contains("the only seed"), has_advice, "{text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -42,6 +42,7 @@ mod kubernetes;
 mod leaving;
 mod local_faults;
 mod mesh;
+mod mesh_mode;
 #[path = "../../../examples/mesh_only.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod mesh_only;

@@ -42,9 +42,9 @@ fn configuration(url: &str, settings: &str) -> String {
 }
 
 /// Starts a gateway in `dir`, with the file `etc/covey.toml`.
-async fn start(dir: tempfile::TempDir, flags: &[&str]) -> Process {
+async fn start(dir: tempfile::TempDir) -> Process {
     let mut command = covey(&["gateway", "--config", "etc/covey.toml"]);
-    command.args(flags).current_dir(dir.path());
+    command.current_dir(dir.path());
     let mut process =
         Process::from(covey_testbed::launch::Gateway::start_in("covey", command, dir).unwrap());
     process.listening().await;
@@ -66,7 +66,7 @@ async fn a_reload_reads_the_files_of_an_updated_volume_and_not_those_of_the_work
     let dir = tempfile::tempdir().expect("a directory");
     write(&dir.path().join("a.key"), THREE);
     mount(dir.path(), "..1", &[("covey.toml", &text), ("a.key", ONE)]);
-    let process = start(dir, &[]).await;
+    let process = start(dir).await;
     assert_eq!(status_with(&process, ONE).await, 200);
     assert_eq!(status_with(&process, THREE).await, 401);
 
@@ -100,29 +100,16 @@ fn flags_and_the_environment_are_relative_to_the_working_directory() {
     }
 }
 
-/// Hazard: a missing file of these two settings is no error, so a wrong directory would not be noticed.
+/// Hazard: a missing state directory is no error, so a wrong one would not be noticed.
 #[tokio::test(flavor = "multi_thread")]
-async fn accepted_secrets_and_the_state_are_next_to_the_file() {
+async fn the_state_is_next_to_the_file() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
-    let settings = "state_dir = 'state'\nmesh.secret_file = 'own'\nmesh.accepted_secret_files = ['other']\n\
-                    mesh.hash_key_file = 'hash.key'";
-    let text = configuration(&worker.url(), settings);
-    let gateway = async |own, other, flags: &[&str]| {
-        let dir = tempfile::tempdir().expect("a directory");
-        let files = [
-            ("covey.toml", text.as_str()),
-            ("own", own),
-            ("other", other),
-            ("hash.key", THREE),
-        ];
-        mount(dir.path(), "..1", &files);
-        start(dir, flags).await
-    };
-    let seed = &free_address().unwrap().to_string();
-    let one = gateway(ONE, TWO, &["--mesh-name=one", "--mesh-listen", seed]).await;
-    let two = gateway(TWO, ONE, &["--mesh-name=two", "--mesh-seeds", seed]).await;
-    until("the gateways accept each other", || has_converged(&two, 1)).await;
-    one.signal(Signal::TERM);
-    let replica = one.child.path("etc/state/replica");
+    let text = configuration(&worker.url(), "state_dir = 'state'");
+    let dir = tempfile::tempdir().expect("a directory");
+    mount(dir.path(), "..1", &[("covey.toml", &text)]);
+
+    let gateway = start(dir).await;
+    gateway.signal(Signal::TERM);
+    let replica = gateway.child.path("etc/state/replica");
     until("the replica is saved", || replica.exists()).await;
 }

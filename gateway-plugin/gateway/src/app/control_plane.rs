@@ -72,7 +72,7 @@ impl ControlPlane {
     }
 }
 
-/// Spawns the tasks that poll the secret files, discover workers, answer peers' queries about routing decisions, and
+/// Spawns the tasks that poll the secret file, discover workers, answer peers' queries about routing decisions, and
 /// record dashboard snapshots. `supervise` restarts a task if it panics.
 fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();

@@ -2,8 +2,6 @@
 
 mod tools;
 
-use std::path::PathBuf;
-
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
@@ -13,6 +11,7 @@ pub use self::tools::{
 use super::gateway::GatewayArgs;
 use super::init::InitArgs;
 use super::picker::PickerArgs;
+use super::rotate_secret::RotateSecretArgs;
 
 /// Covey: a KV-cache-aware gateway mesh for LLM inference.
 #[derive(Debug, Parser)]
@@ -26,9 +25,10 @@ pub struct Cli {
 /// A `covey` subcommand.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create the configuration file, secret and hash key for a new mesh. Never overwrites existing files.
+    /// Set up mesh mode: create covey.toml and the secret file for a new mesh. Never overwrites existing files.
     Init(InitArgs),
-    /// Run an OpenAI-compatible gateway that routes requests by cached prompt prefix and worker load.
+    /// Run an OpenAI-compatible gateway that routes requests by cached prompt prefix and worker load. A secret file
+    /// turns on mesh mode.
     Gateway(Box<GatewayArgs>),
     /// Run an endpoint picker (EPP) for Envoy, using the same mesh and settings as a gateway.
     Picker(Box<PickerArgs>),
@@ -47,13 +47,8 @@ pub enum Command {
     Trace(TraceArgs),
     /// List workers, or add, drain or remove a worker across the mesh without a restart.
     Workers(WorkersArgs),
-    /// Print the hash key that gateways derive from a mesh secret. Save the key in `mesh.hash_key_file` to rotate the
-    /// secret without losing the coverage.
-    HashKey {
-        /// File containing the secret that the gateways were started with.
-        #[arg(value_name = "FILE")]
-        secret_file: PathBuf,
-    },
+    /// Replace the secret in a mesh's secret file, in three steps. The gateways need no restart and keep their coverage.
+    RotateSecret(RotateSecretArgs),
 }
 
 #[cfg(test)]
@@ -65,7 +60,7 @@ mod tests {
     fn all_commands_follow_the_convention() {
         let covey = command::<Cli>();
         assert_eq!(violations(&covey, &[]), [""; 0]);
-        let ask_no_gateway = ["init", "gateway", "picker", "hash-key"];
+        let ask_no_gateway = ["init", "gateway", "picker", "rotate-secret"];
         for tool in covey.get_subcommands() {
             let has_admin = tool.get_arguments().any(|it| it.get_id() == "admin");
             assert_ne!(

@@ -11,6 +11,16 @@ use covey::ANY_MODEL;
 
 use crate::config::{Config, ConfigError, NO_ADDRESS, Settings, WorkerSettings};
 
+/// The configuration file that `covey init` writes, and that commands look for in the working directory.
+pub(super) const DEFAULT_FILE: &str = "covey.toml";
+
+/// Returns the default configuration file, if the working directory has one. A dangling link counts, so that it causes
+/// an error.
+pub(super) fn default_file() -> Option<PathBuf> {
+    let path = PathBuf::from(DEFAULT_FILE);
+    path.symlink_metadata().is_ok().then_some(path)
+}
+
 fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     text.parse().map_err(|_| NO_ADDRESS)
 }
@@ -18,12 +28,13 @@ fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
 /// Flags of `covey gateway`, which take precedence over the configuration file.
 #[derive(Clone, Debug, Default, Args)]
 pub struct GatewayArgs {
-    /// TOML configuration file, reloaded on SIGHUP. Paths in the file are relative to its directory. Default: none.
+    /// TOML configuration file, reloaded on SIGHUP. Paths in the file are relative to its directory. Default:
+    /// ./covey.toml, unless workers are given.
     #[arg(long, env = "COVEY_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Validate a configuration file and exit.
-    #[arg(long, value_name = "FILE", conflicts_with = "config")]
-    pub check: Option<PathBuf>,
+    /// Validate the configuration and exit. FILE takes the place of --config.
+    #[arg(long, value_name = "FILE")]
+    pub check: Option<Option<PathBuf>>,
     /// TCP address for client requests. Default: 127.0.0.1:8080.
     #[arg(long, env = "COVEY_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
     pub listen: Option<SocketAddr>,
@@ -67,16 +78,16 @@ pub struct GatewayArgs {
     #[arg(
         long,
         env = "COVEY_MESH_NAME",
-        help_heading = "Mesh",
+        help_heading = "Mesh mode",
         value_name = "NAME"
     )]
     pub mesh_name: Option<String>,
-    /// UDP address for traffic between gateways. A wildcard such as 0.0.0.0:7080 suits every host. Default:
-    /// 127.0.0.1:7080.
+    /// UDP address for traffic between gateways. Default: port 7080, on all interfaces if a seed is on another host, and
+    /// otherwise on loopback.
     #[arg(
         long,
         env = "COVEY_MESH_LISTEN",
-        help_heading = "Mesh",
+        help_heading = "Mesh mode",
         value_name = "ADDR:PORT",
         value_parser = parse_address
     )]
@@ -86,25 +97,24 @@ pub struct GatewayArgs {
     #[arg(
         long,
         env = "COVEY_MESH_ADVERTISE",
-        help_heading = "Mesh",
+        help_heading = "Mesh mode",
         value_name = "HOST[:PORT]"
     )]
     pub mesh_advertise: Option<String>,
-    /// Gateways to contact when joining the mesh (repeatable or comma-separated). Host names are resolved again on
-    /// every attempt. The first gateway needs no seeds. Default: none.
+    /// A DNS name that lists the gateways, or the addresses of several of them (repeatable or comma-separated). The port
+    /// defaults to 7080. Default: none.
     #[arg(
         long,
         env = "COVEY_MESH_SEEDS",
-        help_heading = "Mesh",
-        value_delimiter = ',',
-        value_name = "HOST:PORT"
+        help_heading = "Mesh mode",
+        value_name = "HOST[:PORT]"
     )]
     pub mesh_seeds: Vec<String>,
-    /// File containing the mesh's shared secret (at least 32 bytes). Default: none (the gateway runs standalone).
+    /// The secret file from `covey init`, which turns on mesh mode. Default: none (the gateway runs standalone).
     #[arg(
         long,
         env = "COVEY_MESH_SECRET_FILE",
-        help_heading = "Mesh",
+        help_heading = "Mesh mode",
         value_name = "FILE"
     )]
     pub mesh_secret_file: Option<PathBuf>,
@@ -115,6 +125,44 @@ pub struct GatewayArgs {
 }
 
 impl GatewayArgs {
+    /// Falls back to `./covey.toml` if neither a configuration file nor a worker is given, and returns a note for the
+    /// operator about that file. `has_other_workers` tells whether a flag other than `--worker` names workers.
+    ///
+    /// Call this once at startup, so that a reload never switches to another file.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError`] if `--check` has nothing to validate.
+    pub fn choose_file(
+        &mut self,
+        has_other_workers: bool,
+    ) -> Result<Option<&'static str>, ConfigError> {
+        if self.file().is_some() {
+            return Ok(None);
+        }
+
+        let has_workers = has_other_workers || !non_blank(&self.worker).is_empty();
+        match default_file() {
+            Some(_) if has_workers => Ok(Some(
+                "ignoring ./covey.toml, because workers are given; to use it, add --config covey.toml",
+            )),
+            Some(path) => {
+                self.config = Some(path);
+                Ok(Some("using ./covey.toml"))
+            }
+            None if self.check.is_some() && !has_workers => Err(ConfigError::new(
+                "--check",
+                "there is no ./covey.toml; name the file with --config FILE, or add --worker URL",
+            )),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the configuration file, if there is one.
+    pub(crate) fn file(&self) -> Option<&Path> {
+        let checked = self.check.as_ref().and_then(Option::as_deref);
+        checked.or(self.config.as_deref())
+    }
+
     /// Reads the configuration file, applies the flags and validates the result.
     ///
     /// # Errors
@@ -125,7 +173,7 @@ impl GatewayArgs {
 
     /// Reads the configuration file, if there is one, and applies the flags.
     pub(super) fn settings(&self) -> Result<Settings, ConfigError> {
-        let mut settings = match self.config.as_ref().or(self.check.as_ref()) {
+        let mut settings = match self.file() {
             Some(path) => Settings::read(path)?,
             None => Settings::default(),
         };
@@ -208,7 +256,7 @@ impl GatewayArgs {
             mesh.name = Some(name.clone());
         }
         if let Some(listen) = self.mesh_listen {
-            mesh.listen = listen;
+            mesh.listen = Some(listen);
         }
         if let Some(advertise) = &self.mesh_advertise {
             mesh.advertise = Some(advertise.clone());

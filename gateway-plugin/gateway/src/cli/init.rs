@@ -1,45 +1,46 @@
 //! `covey init` creates the files for a new mesh and prints the commands that start its gateways.
 //!
-//! The files are the configuration, the secret with which gateways authenticate each other, and the key for hashing
-//! prompts. Either all three are created or none is, and existing files are never overwritten.
+//! The files are the configuration, and the secret file with which gateways authenticate each other and hash prompts.
+//! Either both are created or none is, and existing files are never overwritten.
 //!
 //! A *seed* is an address that a gateway contacts to join the mesh. Loopback seeds select a single-machine setup, and
 //! other seeds select a multi-host setup.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use covey_mesh::net_config::{InvalidAddress, split_address};
-use ring::rand::{SecureRandom as _, SystemRandom};
+use covey_mesh::net_config::Seed;
+use covey_mesh_net::SecretFile;
 use serde_json::json;
 
+use super::gateway::DEFAULT_FILE;
 use crate::admin::printable::json_line;
-use crate::config::{Found, Settings, WorkerList, WorkerSettings, is_remote};
+use crate::config::{Found, Settings, WorkerList, WorkerSettings, is_remote, wildcard};
 
 /// vLLM's default address.
 const DEFAULT_WORKER: &str = "http://127.0.0.1:8000";
 /// File mode of the configuration.
 const WORLD_READABLE: u32 = 0o644;
-/// File mode of the secret and the hash key.
+/// File mode of the secret file.
 const OWNER_ONLY: u32 = 0o600;
 
 /// Flags of `covey init`.
 #[derive(Clone, Debug, Args)]
 pub struct InitArgs {
-    /// Directory for covey.toml, mesh.secret and hash.key. Created if it does not exist.
+    /// Directory for covey.toml and mesh.secret. Created if it does not exist.
     #[arg(value_name = "DIR", default_value = ".")]
     dir: String,
     /// Inference worker (repeatable or comma-separated). Default: a local vLLM on port 8000.
     #[arg(long, value_delimiter = ',', value_name = "[ID=]URL")]
     worker: Vec<String>,
-    /// DNS name of the gateways, or the address of one of them (repeatable or comma-separated). The port defaults to
-    /// 7080. Without this flag, the mesh stays on one machine.
-    #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", default_value = "127.0.0.1:7080", value_parser = Seed::parse)]
-    seed: Vec<Seed>,
+    /// A DNS name that lists the gateways, or the addresses of several of them (repeatable or comma-separated). The port
+    /// defaults to 7080. Without this flag, the mesh stays on one machine.
+    #[arg(long, value_name = "HOST[:PORT]", default_value = "127.0.0.1:7080")]
+    seed: Vec<String>,
     /// Print the created files and the start commands as JSON.
     #[arg(long)]
     pub json: bool,
@@ -50,8 +51,9 @@ pub struct InitArgs {
 /// # Errors
 /// Fails if an argument is invalid, or if a file already exists or cannot be written. No new files are left behind.
 pub fn init(args: &InitArgs) -> Result<String, String> {
-    let local_address = args.local_address()?;
-    let config = args.config(local_address);
+    let seeds = Seed::parse_list(&args.seed).map_err(|error| format!("--seed: {error}"))?;
+    let local_address = args.local_address(&seeds)?;
+    let config = args.config(&seeds, local_address);
 
     // Validate the settings and the worker list before writing anything.
     let is_multi_host = local_address.is_none();
@@ -61,19 +63,18 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
         })
         .map_err(|error| error.to_string())?;
 
-    let paths = ["covey.toml", "mesh.secret", "hash.key"].map(|name| args.path(name));
+    let paths = [DEFAULT_FILE, "mesh.secret"].map(|name| args.path(name));
     let contents = [
         (config, WORLD_READABLE),
-        (random_key()?, OWNER_ONLY),
-        (random_key()?, OWNER_ONLY),
+        (SecretFile::generate().to_text(), OWNER_ONLY),
     ];
     create_all(Path::new(&args.dir), &paths, &contents)?;
 
-    let [config, secret, key] = paths.each_ref().map(shell_quote);
+    let [config, secret] = paths.each_ref().map(shell_quote);
     let start = format!("covey gateway --config {config}");
     let instructions = match local_address {
-        Some(first) => single_machine_instructions(&start, first, &args.seed),
-        None => multi_host_instructions(&start, &args.seed),
+        Some(first) => single_machine_instructions(&start, first, &seeds),
+        None => multi_host_instructions(&start, &seeds),
     };
     if args.json {
         return Ok(json_line(
@@ -81,7 +82,7 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
         ));
     }
 
-    let mut text = format!("Created {config}, {secret} and {key}.\n");
+    let mut text = format!("Created {config} and {secret}.\n");
     if args.worker.is_empty() {
         text += &format!(
             "Using vLLM's default address, {DEFAULT_WORKER}, as the worker. Edit {config} to change this.\n"
@@ -93,18 +94,16 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
 impl InitArgs {
     /// Returns the first gateway's mesh address in a single-machine setup, or `None` in a multi-host setup. Fails if
     /// loopback and remote seeds are mixed, or if a multi-host setup lacks `--worker`.
-    fn local_address(&self) -> Result<Option<SocketAddr>, &'static str> {
-        let remote_seeds = self
-            .seed
-            .iter()
-            .filter(|seed| is_remote(&seed.text))
-            .count();
+    fn local_address(&self, seeds: &[Seed]) -> Result<Option<SocketAddr>, &'static str> {
+        let first = seeds
+            .first()
+            .ok_or("--seed: expected at least one HOST or HOST:PORT")?;
+        let remote_seeds = seeds.iter().filter(|seed| is_remote(seed.host())).count();
         if remote_seeds == 0 {
-            // `--seed` has a default value, so the list is never empty.
-            return Ok(self.seed[0].address);
+            return Ok(Some(loopback_address(first)));
         }
 
-        if remote_seeds < self.seed.len() {
+        if remote_seeds < seeds.len() {
             return Err(
                 "--seed: other hosts cannot reach a loopback address; use each host's network address",
             );
@@ -136,7 +135,7 @@ impl InitArgs {
     }
 
     /// Generates `covey.toml`. In a multi-host setup, `local_address` is `None` and the mesh listens on a wildcard.
-    fn config(&self, local_address: Option<SocketAddr>) -> String {
+    fn config(&self, seeds: &[Seed], local_address: Option<SocketAddr>) -> String {
         let Settings {
             listen,
             admin_listen,
@@ -154,10 +153,9 @@ impl InitArgs {
             );
         }
 
-        let seeds =
-            Vec::from_iter(self.seed.iter().map(|seed| json!(seed.text).to_string())).join(", ");
         let mesh_listen =
-            local_address.unwrap_or(SocketAddr::new(wildcard(&self.seed), self.seed[0].port));
+            local_address.unwrap_or(SocketAddr::new(wildcard(seeds), seeds[0].port()));
+        let seeds = Vec::from_iter(seeds.iter().map(|seed| format!("\"{seed}\""))).join(", ");
         let mesh_listen = format!("listen = \"{mesh_listen}\"");
 
         format!(
@@ -167,7 +165,6 @@ admin_listen = "{admin_listen}"   # dashboard and metrics; keep it private
 {workers}
 [mesh]
 secret_file = "mesh.secret"       # authenticates the gateways
-hash_key_file = "hash.key"        # key for prompt hashes; keep it when rotating the secret
 cluster = "covey"                 # change this if you copy these files for another mesh
 seeds = [{seeds}]
 {mesh_listen:<33} # UDP, for the other gateways
@@ -176,40 +173,9 @@ seeds = [{seeds}]
     }
 }
 
-/// A parsed `--seed` value.
-#[derive(Clone, Debug)]
-struct Seed {
-    text: String,
-    port: u16,
-    /// `None` for a DNS name, which may resolve to several hosts.
-    address: Option<SocketAddr>,
-}
-
-impl Seed {
-    /// Parses `HOST` or `HOST:PORT` without a DNS lookup.
-    fn parse(text: &str) -> Result<Self, InvalidAddress> {
-        let text = text.trim();
-        let (host, port) = split_address(text)?;
-        let port = port.unwrap_or(Settings::default().mesh.listen.port());
-
-        let ip = match host.parse::<IpAddr>() {
-            Ok(ip) => Some(ip),
-            Err(_) if is_remote(text) => None,
-            // The host is a name for the loopback address, such as `localhost`.
-            Err(_) => Some(Ipv4Addr::LOCALHOST.into()),
-        };
-
-        let address = ip.map(|ip| SocketAddr::new(ip, port));
-        let text = match address {
-            Some(address @ SocketAddr::V6(_)) => address.to_string(),
-            _ => format!("{host}:{port}"),
-        };
-        Ok(Self {
-            text,
-            port,
-            address,
-        })
-    }
+/// Returns the address of a seed on this machine, whose host may be a name such as `localhost`.
+fn loopback_address(seed: &Seed) -> SocketAddr {
+    SocketAddr::new(seed.ip().unwrap_or(Ipv4Addr::LOCALHOST.into()), seed.port())
 }
 
 /// How to start the new mesh.
@@ -225,7 +191,7 @@ fn single_machine_instructions(start: &str, first: SocketAddr, seeds: &[Seed]) -
     // The second gateway listens on another seed address if there is one, and otherwise on the next port.
     let other_seed = seeds
         .iter()
-        .filter_map(|seed| seed.address)
+        .map(loopback_address)
         .find(|address| *address != first);
     let address = other_seed.unwrap_or(SocketAddr::new(first.ip(), first.port().wrapping_add(1)));
     let second = format!(
@@ -234,7 +200,8 @@ fn single_machine_instructions(start: &str, first: SocketAddr, seeds: &[Seed]) -
     );
 
     let text = format!(
-        "Start a gateway:\n  {start}\nStart a second gateway on this machine:\n  {second}\n"
+        "Start a gateway:\n  {start}\nStart a second gateway on this machine:\n  {second}\n\
+         For a mesh on several hosts, pass --seed a DNS name that lists all gateways, or the addresses of several.\n"
     );
     Instructions {
         commands: vec![start.to_owned(), second],
@@ -242,34 +209,18 @@ fn single_machine_instructions(start: &str, first: SocketAddr, seeds: &[Seed]) -
     }
 }
 
-/// Returns the wildcard on which a gateway can reach all the seeds. A name may resolve to either IP version, and the
-/// IPv6 wildcard supports both.
-fn wildcard(seeds: &[Seed]) -> IpAddr {
-    if seeds
-        .iter()
-        .all(|seed| seed.address.is_some_and(|address| address.is_ipv4()))
-    {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    }
-}
-
 /// Explains how to start a gateway on each host with the command `start`.
 fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
-    let port = seeds[0].port;
+    let port = seeds[0].port();
     let mut commands = vec![start.to_owned()];
     let mut text = format!(
-        "Copy these files to each host, preserving permissions (scp -p). Then run this on every host:\n  {start}\n"
+        "Copy both files to each host, preserving permissions (scp -p). Then run this on every host:\n  {start}\n"
     );
 
-    for seed in seeds.iter().filter(|seed| seed.port != port) {
-        let listen = SocketAddr::new(wildcard(seeds), seed.port);
+    for seed in seeds.iter().filter(|seed| seed.port() != port) {
+        let listen = SocketAddr::new(wildcard(seeds), seed.port());
         let command = format!("{start} --mesh-listen {}", shell_quote(listen.to_string()));
-        text += &format!(
-            "The seed {} has another port, so it needs:\n  {command}\n",
-            seed.text
-        );
+        text += &format!("The seed {seed} has another port, so it needs:\n  {command}\n");
         commands.push(command);
     }
 
@@ -277,16 +228,15 @@ fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
         "Allow UDP port {port} between the hosts. If host names are not unique, add --mesh-name NAME.\n\
          Only clients on the same host can connect. For others, add --listen 0.0.0.0:8080.\n"
     );
+    if let [seed] = seeds
+        && seed.ip().is_some()
+    {
+        text += &format!(
+            "While the only seed, {seed}, is down, no gateway can join or rejoin. \
+             Add more gateways to `seeds` in covey.toml, or use a DNS name that lists them all.\n"
+        );
+    }
     Instructions { commands, text }
-}
-
-/// Generates a secure random 256-bit key, as a line of hexadecimal digits.
-fn random_key() -> Result<String, &'static str> {
-    let mut bytes = [0_u8; 32];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .map_err(|_| "cannot get random numbers from the operating system")?;
-    Ok(bytes.map(|byte| format!("{byte:02x}")).concat() + "\n")
 }
 
 /// Creates `dir` and the files at `paths`. `contents` holds each file's text and Unix mode. On failure, removes the

@@ -13,6 +13,7 @@ pub mod gateway;
 mod incidents;
 pub mod init;
 pub mod picker;
+pub mod rotate_secret;
 pub mod status;
 pub mod trace;
 pub mod workers;

@@ -120,7 +120,7 @@ impl PickerArgs {
 
     /// Returns whether the configuration file sets `key` explicitly.
     fn is_set_in_file(&self, key: &str) -> bool {
-        let file = self.gateway.config.as_ref().or(self.gateway.check.as_ref());
+        let file = self.gateway.file();
         file.is_some_and(|file| Settings::contains(file, key))
     }
 

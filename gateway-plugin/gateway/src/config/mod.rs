@@ -13,7 +13,6 @@ mod mesh;
 mod models;
 mod paths;
 pub(crate) mod quantity;
-mod secret_files;
 mod secrets;
 mod settings;
 mod slo;
@@ -43,9 +42,7 @@ pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub(crate) use self::endpoint::endpoint;
 pub(crate) use self::error::NO_ADDRESS;
 pub use self::error::{ConfigError, flag_for_setting};
-pub(crate) use self::mesh::is_remote;
-pub(crate) use self::secret_files::MeshKeys;
-pub use self::secret_files::SecretFiles;
+pub(crate) use self::mesh::{is_remote, read_secret_file, wildcard};
 pub use self::secrets::{ApiKey, Secret};
 pub use self::settings::{
     Discovery, LimitSettings, LogFormat, LogSettings, Settings, WorkerSettings,
@@ -76,8 +73,8 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// Configuration of the routing library: workers, models, mesh and policy.
     pub covey: covey::Config,
-    /// Files with the mesh secrets and the hash key, or `None` if the mesh is off.
-    pub secret_files: Option<SecretFiles>,
+    /// File with the mesh secret and the hash key, or `None` if the mesh is off.
+    pub secret_file: Option<PathBuf>,
     /// The static workers and the services to discover. `covey.workers` is the resolved list.
     pub workers: WorkerList,
     /// DNS server for service discovery, or `None` for the system's resolvers.
@@ -164,7 +161,7 @@ impl Config {
             admin_listen: settings.admin_listen,
             aliases: models::aliases(&settings.aliases, &covey)?,
             covey,
-            secret_files: mesh::secret_files(&settings.mesh),
+            secret_file: settings.mesh.secret_file.clone(),
             workers: worker_list,
             dns_server: settings.dns_server,
             kubeconfig: settings.kubeconfig.clone(),
@@ -308,7 +305,8 @@ impl Config {
         discovers_workers.then(|| HIDDEN_QUEUE_WARNING.to_owned())
     }
 
-    /// Returns what `--check` prints for a valid file: where requests will be sent, and where model names come from.
+    /// Returns what `--check` prints for a valid file: where requests will be sent, where model names come from, and
+    /// whether mesh mode is on.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut lines = vec![format!(
@@ -345,6 +343,7 @@ impl Config {
                 models.join(", ")
             ),
         });
+        lines.push(mesh::summary(&self.covey.mesh));
         lines.join("\n")
     }
 
@@ -358,7 +357,10 @@ impl Config {
             ("admin_listen", self.admin_listen != new.admin_listen),
             ("zone", old_mesh.zone != new_mesh.zone),
             ("mesh", !has_same_membership(old_mesh, new_mesh)),
-            ("mesh.hash_key_file", old_mesh.hash_key != new_mesh.hash_key),
+            (
+                "the hash key in mesh.secret_file",
+                old_mesh.hash_key != new_mesh.hash_key,
+            ),
             (
                 "state_dir and save_interval",
                 old_mesh.state != new_mesh.state,

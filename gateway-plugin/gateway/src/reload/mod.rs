@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use covey::Covey;
 use covey::internal::supervise_blocking;
+use covey_mesh_net::SecretFile;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 pub(crate) use self::cache_sizes::cache_size_warning;
 pub(crate) use self::rotation::Rotation;
-use crate::config::{Config, ConfigError, ConfigSource, MeshKeys, SharedConfig};
+use crate::config::{Config, ConfigError, ConfigSource, SharedConfig, read_secret_file};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
 use crate::http::keys::Keys;
@@ -141,7 +142,7 @@ impl Reloader {
         Ok(())
     }
 
-    /// Polls the mesh secret files until the task is aborted. Returns immediately if the mesh is off.
+    /// Polls the mesh secret file until the task is aborted. Returns immediately if the mesh is off.
     pub(crate) async fn watch_secrets(self: Arc<Self>) {
         if self.covey.mesh().bound_address().is_none() {
             return;
@@ -152,20 +153,20 @@ impl Reloader {
         let (_running, aborted) = mpsc::channel::<()>();
         let poll = move || {
             while aborted.recv_timeout(SECRETS_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // The lock prevents a concurrent reload from changing the file paths.
+                // The lock prevents a concurrent reload from changing the path.
                 let _lock = self.source.lock();
                 if let Some(read) = self.read_secrets() {
                     self.rotation.lock().on_poll(self.covey.mesh(), read);
                 }
             }
         };
-        let _ = spawn_blocking(|| supervise_blocking("secret files", poll)).await;
+        let _ = spawn_blocking(|| supervise_blocking("secret file", poll)).await;
     }
 
-    /// Reads the mesh secret files. Returns `None` if the mesh is off.
-    fn read_secrets(&self) -> Option<Result<MeshKeys, String>> {
+    /// Reads the mesh secret file. Returns `None` if the mesh is off.
+    fn read_secrets(&self) -> Option<Result<SecretFile, String>> {
         self.covey.mesh().bound_address()?;
-        let read = self.config.load_full().secret_files.as_ref()?.read();
+        let read = read_secret_file(self.config.load_full().secret_file.as_ref()?);
         Some(read.map_err(|error| error.to_string()))
     }
 }

@@ -1,28 +1,28 @@
-//! Secret rotation: [`Rotation`] passes changes in the mesh secret files to the running mesh.
+//! Secret rotation: [`Rotation`] passes changes in the mesh secret file to the running mesh.
 //!
-//! A gateway presents one secret to its peers, and accepts additional ones during a rotation. The files are polled
+//! A gateway presents one secret to its peers, and accepts additional ones during a rotation. The file is polled
 //! rather than watched, because Kubernetes updates a mounted file by swapping a symlink higher up in its path.
 //!
-//! The *hash key*, with which all gateways hash prompt blocks, never changes at run time. By default it is derived from
-//! the secret, so rotating the secret would change it at the next restart. That is reported as a problem.
+//! The *hash key*, with which all gateways hash prompt blocks, never changes at run time. A file with another key would
+//! change it at the next restart, which is reported as a problem.
 
 use covey_crdt::hash::HashKey;
 use covey_mesh::input::Problem;
-use covey_mesh_net::{Mesh, Secrets};
+use covey_mesh_net::{Mesh, SecretFile, Secrets};
 use covey_status::own::problem;
 use covey_status::{IncidentKind, SecretProblem};
 use tracing::{info, warn};
 
-use crate::config::{Config, MeshKeys};
+use crate::config::Config;
 
-/// The secrets that the mesh currently uses, and any problem with their files.
+/// The secrets that the mesh currently uses, and any problem with their file.
 pub(crate) struct Rotation {
     /// `None` if the mesh is off.
     secrets: Option<Secrets>,
     /// The hash key that the gateway started with.
     hash_key: HashKey,
     /// The result of the last poll.
-    last_read: Option<Result<MeshKeys, String>>,
+    last_read: Option<Result<SecretFile, String>>,
     is_last_read_applied: bool,
     /// The current problem and its error message, which may be empty.
     problem: Option<(SecretProblem, String)>,
@@ -60,9 +60,9 @@ impl Rotation {
 
     /// Debounces polling: applies the file contents only after two consecutive polls agree.
     ///
-    /// A single poll can see a half-written file, or a mix of old and new files. Applying that could drop a secret that
+    /// A single poll can see a half-written file. Applying that could drop a secret that
     /// peers still present.
-    pub(super) fn on_poll(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
+    pub(super) fn on_poll(&mut self, mesh: &Mesh, read: Result<SecretFile, String>) {
         if self.last_read.as_ref() != Some(&read) {
             self.last_read = Some(read);
             self.is_last_read_applied = false;
@@ -71,10 +71,10 @@ impl Rotation {
         }
     }
 
-    /// Applies the result of reading the files. If they are unusable, the old secrets stay. Logs each new problem once.
-    pub(super) fn apply(&mut self, mesh: &Mesh, read: Result<MeshKeys, String>) {
+    /// Applies the result of reading the file. If it is unusable, the old secrets stay. Logs each new problem once.
+    pub(super) fn apply(&mut self, mesh: &Mesh, read: Result<SecretFile, String>) {
         let problem = match &read {
-            Ok(keys) => self.apply_keys(mesh, keys),
+            Ok(file) => self.apply_file(mesh, file),
             Err(error) => Some((SecretProblem::Unusable, error.clone())),
         };
         if problem != self.problem
@@ -89,16 +89,14 @@ impl Rotation {
     }
 
     /// Passes valid secrets to the mesh, and returns any problem with them or with the hash key.
-    fn apply_keys(&mut self, mesh: &Mesh, keys: &MeshKeys) -> Option<(SecretProblem, String)> {
-        let secrets = match Secrets::new(&keys.secret, &keys.accepted) {
+    fn apply_file(&mut self, mesh: &Mesh, file: &SecretFile) -> Option<(SecretProblem, String)> {
+        let secrets = match file.secrets() {
             Ok(secrets) => secrets,
             Err(error) => return Some((SecretProblem::Unusable, error.to_string())),
         };
-        let is_rotating = secrets.fingerprints().count() > 1;
         self.use_secrets(mesh, secrets);
 
-        let problem = self.check_hash_key(keys, is_rotating)?;
-        Some((problem, String::new()))
+        (file.hash_key() != self.hash_key).then(|| (SecretProblem::KeyFileChanged, String::new()))
     }
 
     fn use_secrets(&mut self, mesh: &Mesh, secrets: Secrets) {
@@ -110,16 +108,6 @@ impl Rotation {
                 fingerprints,
                 "the mesh secrets have changed; the first secret is presented to peers"
             );
-        }
-    }
-
-    /// Returns a problem if a restart would change the hash key, either now or after the next rotation step.
-    fn check_hash_key(&self, keys: &MeshKeys, is_rotating: bool) -> Option<SecretProblem> {
-        let is_changed = self.hash_key != keys.hash_key;
-        match (keys.is_hash_key_derived, is_changed) {
-            (true, true) => Some(SecretProblem::DerivedKeyChanged),
-            (true, false) => is_rotating.then_some(SecretProblem::DerivedKey),
-            (false, _) => is_changed.then_some(SecretProblem::KeyFileChanged),
         }
     }
 }

@@ -72,7 +72,7 @@ fn unaccepted_secret(secrets: &GatewaysByValue<'_>) -> Option<Finding> {
         let text = Text::new(
             format!("The secret {presented} used by {presenting} is not accepted by {refusing}"),
             "No requests fail. After a restart or a broken link, these gateways will refuse each other.",
-            "Do not restart gateways. Add this secret to `mesh.accepted_secret_files` on every gateway.",
+            "Do not restart gateways. Copy the newest secret file to every gateway.",
         );
         return Some(Finding::new(
             IncidentKind::SettingsDiffer,

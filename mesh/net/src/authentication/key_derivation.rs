@@ -5,19 +5,15 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 
 const HASH_KEY_PURPOSE: &[u8] = b"covey/hash-key/v1";
 
-/// Derives the key for block hashes from the secret, for meshes without a key file. The secret cannot be derived from
-/// the key.
+/// Derives the key for block hashes from a secret that comes without one. The secret cannot be derived from the key.
 #[must_use]
 pub fn derive_hash_key(secret: &[u8]) -> HashKey {
-    HashKey::new(derive(secret, HASH_KEY_PURPOSE, &[]))
+    HashKey::new(derive_hash_key_bytes(secret))
 }
 
-/// Returns the key from [`derive_hash_key`] as 64 hex digits. Storing this in a key file keeps block hashes stable when
-/// the secret is rotated.
-#[must_use]
-pub fn hash_key_text(secret: &[u8]) -> String {
-    let key = derive(secret, HASH_KEY_PURPOSE, &[]);
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns the bytes of the key from [`derive_hash_key`].
+pub(crate) fn derive_hash_key_bytes(secret: &[u8]) -> [u8; 32] {
+    derive(secret, HASH_KEY_PURPOSE, &[])
 }
 
 /// Derives 32 bytes from the secret for one purpose (HKDF-SHA256 with the purpose as salt).

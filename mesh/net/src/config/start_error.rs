@@ -4,14 +4,16 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::config::secret_file::{ACCEPTED_SECRETS_MAX, CREATE_SECRET_HINT, SECRET_BYTES_MIN};
+use covey_mesh::net_config::InvalidSeed;
+
+use crate::config::secret_file::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN};
 
 /// Why a mesh member failed to start. No thread is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configured secret is shorter than [`SECRET_BYTES_MIN`].
     #[error(
-        "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required; {CREATE_SECRET_HINT}"
+        "the mesh secret has {bytes} bytes; at least {SECRET_BYTES_MIN} random bytes are required"
     )]
     SecretTooShort {
         /// The secret's length.
@@ -26,12 +28,9 @@ pub enum StartError {
         /// The number of accepted secrets.
         count: usize,
     },
-    /// A configured seed does not have the form `host:port`.
-    #[error("seed {seed:?} is not HOST:PORT (IPv6 addresses need brackets)")]
-    Seed {
-        /// The seed.
-        seed: String,
-    },
+    /// A configured seed is not an address.
+    #[error(transparent)]
+    Seed(#[from] InvalidSeed),
     /// The listening address cannot be bound.
     #[error("{}", if error.kind() == io::ErrorKind::AddrInUse {
         format!("UDP address {address} is in use; check for another gateway on this host")

@@ -35,6 +35,16 @@ pub enum RefusalCause {
 }
 
 impl RefusalCause {
+    /// Completes the sentence "The gateways refuse each other, because …".
+    pub(crate) const fn reason(&self) -> &'static str {
+        match self {
+            Self::Secret => "their mesh secrets differ",
+            Self::HashKey => "their hash keys differ",
+            Self::Version(_) => "they have no wire version in common",
+            Self::Cluster(_) => "their cluster names differ",
+        }
+    }
+
     /// Returns the misconfiguration that a failed handshake reveals, if any.
     pub(crate) const fn from_failure(failure: LinkFailure) -> Option<Self> {
         match failure {

@@ -3,6 +3,7 @@
 //! An *op* is one replicated update, and a *repair* is an anti-entropy session that copies missing state from a peer
 //! (the *donor*). Events that occur for every op are only counted in the metrics.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use covey_crdt::id::{GatewayName, ReplicaId};
@@ -10,6 +11,7 @@ use covey_mesh::input::MonoTime;
 use covey_mesh::mesh_event::{DropReason, MeshEvent, RepairCost, RepairReason};
 use tracing::{debug, error, info, warn};
 
+use crate::discovery::refusals::RefusalCause;
 use crate::statistics::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
 
 const LOG_RATE: LogLimiterConfig = LogLimiterConfig {
@@ -36,6 +38,19 @@ impl EventLog {
                 Level::Info => info!("{line}"),
                 Level::Debug => debug!("{line}"),
             }
+        }
+    }
+
+    /// Logs that the gateway starts to serve without a peer, and why. Its replica is then in sync only with itself.
+    pub(crate) fn write_alone(refusals: &[(SocketAddr, RefusalCause)]) {
+        if refusals.is_empty() {
+            info!("no other gateway has been found; serving alone until one connects");
+        }
+        for (address, cause) in refusals {
+            let reason = cause.reason();
+            warn!(
+                "serving alone: this gateway and the one at {address} refuse each other, because {reason}"
+            );
         }
     }
 
@@ -112,7 +127,7 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
         MeshEvent::TargetsDropped { .. } => Warn.line("ops were lost with the gateways that wrote them"),
         MeshEvent::VectorCut { .. } => Info.line("the oldest replica IDs were removed from the version vector"),
         MeshEvent::Joined { is_partial: true } => Warn.line("lost the peers while copying their coverage; serving with a part of it"),
-        MeshEvent::Joined { is_partial: false } => Info.line("joined the mesh, or found no peers to sync with"),
+        MeshEvent::Joined { is_partial: false } => Info.line("joined the mesh"),
         MeshEvent::Clean => Info.line("the replica is in sync"),
         MeshEvent::Dirty => Debug.line("the replica is catching up with the state that it merged"),
         MeshEvent::TimeAdopted { step_ms } => Info.line(format!(

@@ -553,10 +553,25 @@ impl<'a> Driver<'a> {
         }
     }
 
+    /// Logs an event. A gateway without a peer also leaves the joining phase, but must not claim to be in a mesh.
+    fn log(&mut self, event: &MeshEvent) {
+        let shared = &self.setup.shared;
+        let now = || shared.platform.mono();
+        let has_joined = matches!(event, MeshEvent::Joined { is_partial: false });
+        let claims_peers = has_joined || matches!(event, MeshEvent::Clean);
+
+        if !claims_peers || self.node.status(now()).peers.iter().any(|peer| peer.linked) {
+            self.event_log.write(event, now);
+        } else if has_joined && self.setup.resources.is_some() {
+            EventLog::write_alone(&shared.refusals.current(&[], now()));
+        }
+    }
+
     /// Records a mesh event in the log, the metrics and the list of refused peers.
     fn observe(&mut self, event: &MeshEvent) {
+        self.log(event);
+
         let shared = &self.setup.shared;
-        self.event_log.write(event, || shared.platform.mono());
         if let MeshEvent::Applied { delay_ms } = event {
             shared.counters.propagation_ms.record(*delay_ms);
         }

@@ -283,7 +283,7 @@ fn log_failure(context: &NetContext, address: SocketAddr, reason: LinkFailure, s
     match reason {
         LinkFailure::Secret => warn!(
             %address, dialled,
-            "the peer at {address} has a different mesh secret; use the same secret file on every gateway, or add its secret to the accepted secrets during a rotation"
+            "the peer at {address} has a different mesh secret; copy the same secret file to every gateway"
         ),
         LinkFailure::Protocol => {
             warn!(%address, dialled, "{address} is not a covey gateway, or runs an incompatible version");

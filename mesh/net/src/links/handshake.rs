@@ -174,7 +174,7 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
     let our_versions = context.local.identity.versions;
     let their_versions = peer.versions;
     let (cause, problem) = if our_versions.overlaps(their_versions) {
-        let problem = "has an accepted mesh secret but a different hash key; use the same hash key file on every gateway";
+        let problem = "has an accepted mesh secret but a different hash key; copy the same secret file to every gateway, and restart those whose file you replace";
         (RefusalCause::HashKey, problem.to_owned())
     } else {
         let age = if their_versions.max < our_versions.min {
@@ -191,7 +191,7 @@ async fn refuse_mismatch(context: &NetContext, connection: &Connection, peer: &I
     let refusals = &context.shared.refusals;
     refusals.record(address, cause, context.now());
     if context.may_log(address, LinkFailure::Mismatch) {
-        warn!(peer = %name, %address, "the peer {problem}");
+        warn!(peer = %name, %address, "connection refused: the peer {problem}");
     }
 }
 

@@ -4,7 +4,7 @@
 //!
 //! Start at [`Platform`]. [`System`] implements it with the real [`clock`] and [`udp_port`].
 
-mod clock;
+pub(crate) mod clock;
 pub(crate) mod udp_port;
 
 use std::fmt;

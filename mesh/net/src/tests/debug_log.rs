@@ -10,7 +10,9 @@ use super::network::Paths;
 use super::process::SECRET;
 use super::run;
 use super::world::World;
-use crate::{Secrets, hash_key_text};
+use crate::Secrets;
+use crate::authentication::key_derivation::derive_hash_key_bytes;
+use crate::config::secret_file::to_hex;
 
 const SOON: Duration = Duration::from_secs(10);
 const NEXT_SECRET: &str = "the next secret, which must stay out of the log";
@@ -75,7 +77,7 @@ fn the_log_follows_a_link_from_its_dial_to_its_loss_without_traffic_or_secrets()
     for secret in [
         secret_as_text,
         format!("{SECRET:?}"),
-        hash_key_text(&SECRET),
+        to_hex(&derive_hash_key_bytes(&SECRET)),
         NEXT_SECRET.to_owned(),
     ] {
         assert!(!log.contains(&secret), "{secret:?} is in:\n{log}");

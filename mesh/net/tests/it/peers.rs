@@ -151,7 +151,7 @@ fn a_port_in_use_and_an_invalid_seed_are_reported_at_the_start() {
     bad.seeds = vec!["http://10.0.0.1".into()];
     assert!(matches!(
         try_gateway("b", Some(bad), |_| {}),
-        Err(StartError::Seed { .. })
+        Err(StartError::Seed(_))
     ));
 }
 

@@ -18,6 +18,9 @@ pub struct Mesh {
 }
 
 impl Mesh {
+    /// The key for block hashes. It is fixed, so that a test can compute the same hashes.
+    pub const HASH_KEY: [u8; 32] = [0x5a; 32];
+
     /// Creates a mesh with a random secret.
     pub fn new() -> Result<Self> {
         let mesh = Self {
@@ -29,7 +32,9 @@ impl Mesh {
         let secret: String = (0..4_u8)
             .map(|part| format!("{:016x}", RandomState::new().hash_one(part)))
             .collect();
-        super::write_private(&mesh.secret_file(), &secret)?;
+        let hash_key = Self::HASH_KEY.map(|byte| format!("{byte:02x}")).concat();
+        let text = format!("secret = '{secret}'\nhash_key = '{hash_key}'\n");
+        super::write_private(&mesh.secret_file(), &text)?;
         Ok(mesh)
     }
 

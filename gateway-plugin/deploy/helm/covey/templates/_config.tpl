@@ -50,7 +50,7 @@
   "admin.token_file" "secret.existing" "engines.api_key_file" "workers.apiKeySecret"
   "limits.drain_delay" "shutdown.delaySeconds" "limits.drain_timeout" "shutdown.timeoutSeconds"
   "mesh.name" "" "mesh.listen" "" "mesh.advertise" "" "mesh.seeds" "extraSeeds"
-  "mesh.secret_file" "secret.existing" "mesh.accepted_secret_files" "secret.existing" "mesh.hash_key_file" "secret.existing" -}}
+  "mesh.secret_file" "secret.existing" -}}
 {{- range $path, $instead := $owned -}}
 {{- $value := $.Values.config -}}
 {{- range splitList "." $path }}{{ $value = get (ternary $value dict (kindIs "map" $value)) . }}{{ end -}}
@@ -79,9 +79,7 @@
     "drain_timeout" (printf "%ds" (int .Values.shutdown.timeoutSeconds)))
   "mesh" (dict
     "seeds" (prepend .Values.extraSeeds (printf "%s:7080" $seeds))
-    "secret_file" "/run/covey/mesh.secret"
-    "accepted_secret_files" (list "/run/covey/mesh.next.secret" "/run/covey/mesh.previous.secret")
-    "hash_key_file" "/run/covey/hash.key")) -}}
+    "secret_file" "/run/covey/mesh.secret")) -}}
 {{- $_ := set $config "admission_control" (include "covey.admissionControl" . | fromJson) -}}
 {{- /* Releases that share a secret must not form one mesh if a pod of one gets an address that the other remembers. */ -}}
 {{- $_ := set $config.mesh "cluster" ($config.mesh.cluster | default (printf "%s/%s" .Release.Namespace .Release.Name)) -}}

@@ -116,7 +116,7 @@ pub(crate) struct Fleet {
     _workers: Vec<Served>,
     /// One more than [`GATEWAYS`], for a gateway that is refused.
     settings: Vec<Settings>,
-    /// The secret files of each gateway.
+    /// The directory with each gateway's secret file.
     files: Vec<tempfile::TempDir>,
 }
 
@@ -168,26 +168,9 @@ impl Fleet {
         fleet
     }
 
-    pub(crate) fn path(&self, nth: usize, name: &str) -> PathBuf {
-        self.files[nth].path().join(name)
-    }
-
-    /// Replaces a file of a gateway in one step. Only its owner can read it.
-    pub(crate) fn write(&self, nth: usize, name: &str, text: &str) {
-        write_private(&self.path(nth, name), text).unwrap();
-    }
-
-    /// Gives a gateway a hash key, and the files `next` and `previous` for accepted secrets. If it runs, it reloads.
-    pub(crate) fn prepare_rotation(&mut self, nth: usize, key: &str) {
-        self.write(nth, "hash.key", key);
-        let [key, accepted @ ..] = ["hash.key", "next", "previous"].map(|it| self.path(nth, it));
-        let files =
-            format!("mesh.hash_key_file = {key:?}\nmesh.accepted_secret_files = {accepted:?}");
-        self.settings[nth] = self.settings[nth].clone().with(&[&files]);
-        if let Some(gateway) = self.gateways.get(nth) {
-            self.settings[nth].write(&gateway.child.path("")).unwrap();
-            gateway.signal(Signal::HUP);
-        }
+    /// Replaces the secret file of a gateway in one step.
+    pub(crate) fn write_secret_file(&self, nth: usize, text: &str) {
+        write_private(&self.files[nth].path().join("mesh.secret"), text).unwrap();
     }
 
     pub(crate) fn log(&self, nth: usize) -> String {

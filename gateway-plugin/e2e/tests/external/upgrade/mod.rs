@@ -15,8 +15,7 @@ use serde_json::Value;
 
 use self::fleet::{ANSWER, Fleet, GATEWAYS};
 
-const OLD: &str = "the old secret, which has at least 32 bytes";
-const NEW: &str = "the new secret, which has at least 32 bytes";
+const OLD: &str = "the-old-secret-which-has-at-least-32-bytes";
 const CONVERSATIONS: usize = 40;
 const DRAINED: &str = "w0";
 
@@ -150,19 +149,15 @@ async fn a_mesh_with_a_derived_hash_key_rotates_its_secret_without_a_loss() {
             .sum()
     };
     let links_lost_before = links_lost(&fleet);
-    let key = covey(&["hash-key", fleet.path(0, "mesh.secret").to_str().unwrap()]);
-    for nth in 0..=GATEWAYS {
-        fleet.prepare_rotation(nth, &key);
-    }
-    let steps: [&[(&str, &str)]; 3] = [
-        &[("next", NEW)],
-        &[("previous", OLD), ("mesh.secret", NEW)],
-        &[("previous", ""), ("next", "")],
-    ];
-    for step in steps {
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("mesh.secret");
+    crate::kit::write_private(&path, OLD).unwrap();
+    for step in ["accept", "present", "revoke"] {
+        covey(&["rotate-secret", step, path.to_str().unwrap()]);
+        let text = std::fs::read_to_string(&path).unwrap();
         roll(&mut fleet, "secrets", async |fleet, nth| {
-            step.iter()
-                .for_each(|(name, text)| fleet.write(nth, name, text));
+            fleet.write_secret_file(nth, &text)
         })
         .await;
     }

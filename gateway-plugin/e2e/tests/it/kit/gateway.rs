@@ -89,7 +89,7 @@ async fn start_with(settings: Settings, extra: &[&str]) -> TestGateway {
         | Command::Doctor(_)
         | Command::Explain(_)
         | Command::Trace(_)
-        | Command::HashKey { .. }
+        | Command::RotateSecret(_)
         | Command::Workers(_) => {
             panic!("not a gateway")
         }

@@ -305,7 +305,7 @@ macro_rules! pages {
 }
 
 pages!(
-    readme aiperf embedding engines envoy gateways models operations protocol restart runbook simulator size_a_fleet
+    readme aiperf embedding engines envoy gateways mesh_mode models operations protocol restart runbook simulator size_a_fleet
     simulate_the_network gateway_resources start_llama_cpp start_vllm teams update_engines upgrade
 );
 

@@ -140,7 +140,8 @@ pub struct RecordArgs {
     /// URL of the worker to record, or its ID in the --config file.
     #[arg(long, requires = "record", value_name = "URL|ID")]
     pub worker: Option<String>,
-    /// Gateway configuration file from which to read the worker's KV event endpoints and API key.
+    /// Gateway configuration file from which to read the worker's KV event endpoints and API key. Default:
+    /// ./covey.toml, if --worker is an ID.
     #[arg(long, requires = "record", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The worker's KV event endpoint. Default: taken from --config, or else reported by the worker.

@@ -18,6 +18,7 @@ use flate2::write::GzEncoder;
 use super::super::args::RecordArgs;
 use super::super::client::ToolError;
 use crate::admin::printable::printable;
+use crate::cli::gateway::default_file;
 use crate::config::{Config, ConfigError, Settings, WorkerSettings};
 
 /// Records a capture to a new file, compressed if `path` ends in `.gz`. Returns the recording's statistics and the text
@@ -97,12 +98,18 @@ fn summarize(recorded: &Recorded, path: &Path, privacy_notice: &str) -> String {
 /// Resolves `--worker` against the configuration and applies `--events` and `--replay`. Returns the worker and the
 /// `Authorization` header to send to it.
 fn resolve_worker(args: &RecordArgs) -> Result<(WorkerSpec, Option<HeaderValue>), ConfigError> {
-    let mut settings = match &args.config {
+    let url_or_id = args.worker.as_deref().unwrap_or_default();
+    let url = WorkerSpec::parse(url_or_id).ok().map(|worker| worker.url);
+
+    // An ID means nothing without a file. A URL needs none, and must not be sent the file's API key unasked.
+    let mut file = args.config.clone();
+    if file.is_none() && url.is_none() {
+        file = default_file().inspect(|_| eprintln!("covey doctor: using ./covey.toml"));
+    }
+    let mut settings = match &file {
         Some(path) => Settings::read(path)?,
         None => Settings::default(),
     };
-    let url_or_id = args.worker.as_deref().unwrap_or_default();
-    let url = WorkerSpec::parse(url_or_id).ok().map(|worker| worker.url);
 
     // A URL may be missing from the file because the gateway discovers it at run time. Treat it as a configured
     // worker, so that the common `[engines]` settings apply to it.

@@ -10,7 +10,7 @@ fn a_secret_that_is_missing_short_or_readable_by_others_is_rejected() {
     with(&File::new(b"\n", 0o600), &["--mesh-secret-file", "empty"]);
     with(
         &File::new(b"short", 0o600),
-        &["--mesh-secret-file", "5 bytes", "32"],
+        &["--mesh-secret-file", "at least 32"],
     );
     with(
         &File::new(&[b'k'; 40], 0o644),
@@ -23,61 +23,58 @@ fn a_secret_that_is_missing_short_or_readable_by_others_is_rejected() {
 }
 
 #[test]
-fn the_hash_key_comes_from_the_secret_or_a_file() {
-    let secret = File::secret();
-    let base = format!("[mesh]\nname = 'a'\nsecret_file = '{}'\n", secret.path());
-    let key =
-        |extra: &str| parse(&format!("{base}{extra}")).map(|config| config.covey.mesh.hash_key);
-    assert_eq!(key(""), Ok(covey_mesh_net::derive_hash_key(&[b'k'; 40])));
-    let file = File::new(
-        b"000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n",
-        0o600,
-    );
-    let expected = covey_crdt::hash::HashKey::new(std::array::from_fn(|i| i as u8));
-    assert_eq!(
-        key(&format!("hash_key_file = '{}'", file.path())),
-        Ok(expected)
-    );
-    for bad in [&b"xyz"[..], &[0; 32], b"", &[b'g'; 64], &[b'a'; 32]] {
-        let file = File::new(bad, 0o600);
-        contains(
-            &key(&format!("hash_key_file = '{}'", file.path())).expect_err("rejected"),
-            &["mesh.hash_key_file", "64 hex"],
-        );
+fn the_secret_file_holds_the_hash_key_and_the_accepted_secrets() {
+    let mut contents = covey_mesh_net::SecretFile::generate();
+    contents
+        .rotate(covey_mesh_net::RotationStep::Accept)
+        .expect("the first step");
+    let text = contents.to_text();
+    let file = File::new(text.as_bytes(), 0o600);
+
+    let config = flags(&["--mesh-secret-file", file.path()]).expect("valid");
+    assert_eq!(config.covey.mesh.hash_key, contents.hash_key());
+    let net = config.covey.mesh.net.as_ref().expect("a mesh");
+    assert_eq!(net.accepted_secrets.len(), 1);
+
+    // The secret file is TOML too, so it may be mistaken for the configuration.
+    let mistake = flags(&["--config", file.path()]).expect_err("rejected");
+    let shown = format!("{config:?} {} {mistake}", config.summary());
+    for value in text.lines().filter_map(|line| line.split('"').nth(1)) {
+        assert!(!shown.contains(value), "{shown}");
     }
 }
 
 #[test]
-fn accepted_secrets_can_be_missing_or_empty_but_not_invalid() {
-    let (secret, next) = (File::secret(), File::new(&[b'n'; 32], 0o600));
-    let accepted = |paths: &[&str]| {
-        let text = format!(
-            "[mesh]\nsecret_file = '{}'\naccepted_secret_files = {paths:?}",
+fn flags_and_the_file_take_the_same_seeds_and_listen_where_the_seeds_can_answer() {
+    let secret = File::secret();
+    for (seeds, expected, listen) in [
+        (
+            "10.0.0.1, 10.0.0.2:1",
+            "10.0.0.1:7080 10.0.0.2:1",
+            "0.0.0.0:7080",
+        ),
+        ("covey.internal", "covey.internal:7080", "[::]:7080"),
+        (
+            "10.0.0.1,fd00::1",
+            "10.0.0.1:7080 [fd00::1]:7080",
+            "[::]:7080",
+        ),
+        ("localhost:1", "localhost:1", "127.0.0.1:7080"),
+        ("[::1]:1", "[::1]:1", "[::1]:7080"),
+        ("", "", "127.0.0.1:7080"),
+    ] {
+        let from_flags = flags(&["--mesh-secret-file", secret.path(), "--mesh-seeds", seeds]);
+        let from_file = parse(&format!(
+            "mesh = {{ secret_file = '{}', seeds = ['{seeds}'] }}",
             secret.path()
-        );
-        parse(&text).map(|config| {
-            config
-                .covey
-                .mesh
-                .net
-                .expect("a mesh")
-                .accepted_secrets
-                .len()
-        })
-    };
-    let (empty, touched) = (File::new(b"\n", 0o600), File::new(b"", 0o644));
-    assert_eq!(
-        accepted(&["/no/file", empty.path(), touched.path(), next.path()]),
-        Ok(1)
-    );
-    for bad in [File::new(b"short", 0o600), File::new(&[b'n'; 32], 0o644)] {
-        let error = accepted(&[bad.path()]).expect_err("rejected");
-        contains(&error, &["mesh.accepted_secret_files", bad.path()]);
+        ));
+
+        for config in [from_flags, from_file] {
+            let net = config.expect("valid").covey.mesh.net.expect("a mesh");
+            assert_eq!(net.seeds.join(" "), expected);
+            assert_eq!(net.listen.to_string(), listen, "{seeds}");
+        }
     }
-    contains(
-        &accepted(&["/no/file"; 5]).expect_err("rejected"),
-        &["at most 4"],
-    );
 }
 
 #[test]
@@ -103,7 +100,7 @@ fn an_address_that_other_gateways_cannot_reach_is_rejected() {
     ] {
         assert!(with(extra).is_ok(), "{extra}");
     }
-    for seed in ["host", "host:0", "http://h:1", "::1", "[h]:1", "h:99999"] {
+    for seed in ["a b", "host:0", "http://h:1", "0.0.0.0", "[h]:1", "h:99999"] {
         contains(
             &with(&format!("seeds = ['{seed}']")).expect_err("rejected"),
             &["mesh.seeds (--mesh-seeds)", seed],
