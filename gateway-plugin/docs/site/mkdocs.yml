@@ -42,6 +42,7 @@ nav:
       - Install: install.md
       - A laptop with llama.cpp: start-llama-cpp.md
       - vLLM: start-vllm.md
+      - mesh-mode.md
       - Kubernetes: kubernetes.md
   - Concepts:
       - request.md
