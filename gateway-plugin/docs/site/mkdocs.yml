@@ -43,7 +43,6 @@ nav:
       - Install: install.md
       - A laptop with llama.cpp: start-llama-cpp.md
       - vLLM: start-vllm.md
-      - mesh-mode.md
       - Kubernetes: kubernetes.md
   - Use:
       - mesh-mode.md

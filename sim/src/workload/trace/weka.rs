@@ -1,5 +1,5 @@
 //! Reads the Claude Code sessions of WEKA's [kv-cache-tester](https://github.com/callanjfox/kv-cache-tester), whose
-//! `docs/trace_replay_tester.md` describes the format.
+//! documentation of `trace_replay_tester.py` describes the format.
 //!
 //! Each session is a JSON object, normally in a file of its own. The files can be in a folder or in a tar archive. A
 //! session records the pauses between its requests, but not when it started. The format does not show how a response
