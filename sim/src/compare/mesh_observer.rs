@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::convergence::Convergence;
 use super::mesh_results::{MeshPeriod, MeshResults, MeshSample};
+use crate::kernel::network::Congestion;
 use crate::world::{WireBytes, World};
 
 const FIRST_SAMPLE_INTERVAL_US: u64 = 250_000;
@@ -23,6 +24,11 @@ pub(super) struct MeshObserver {
     boundaries: BTreeMap<u64, Boundary>,
     /// The bytes that had been sent when the mesh converged at the end.
     converged_bytes: Option<f64>,
+    observed_us: u64,
+    /// How long some link has been saturated so far.
+    saturated_us: u64,
+    /// How long catching up has taken all the spare bandwidth of some link so far.
+    catching_up_us: u64,
     samples: Vec<MeshSample>,
     sample_interval_us: u64,
     next_sample_us: u64,
@@ -33,6 +39,7 @@ pub(super) struct MeshObserver {
 struct Boundary {
     at_us: u64,
     sent: WireBytes,
+    saturated_us: u64,
 }
 
 impl MeshObserver {
@@ -48,6 +55,9 @@ impl MeshObserver {
             upcoming_us: fault_times_us.chain([start_us]).collect(),
             boundaries: BTreeMap::new(),
             converged_bytes: None,
+            observed_us: start_us,
+            saturated_us: 0,
+            catching_up_us: 0,
             samples: Vec::new(),
             sample_interval_us: FIRST_SAMPLE_INTERVAL_US,
             next_sample_us: start_us,
@@ -65,6 +75,7 @@ impl MeshObserver {
             self.upcoming_us.insert(end_us);
         }
 
+        self.observe_congestion(world);
         for scheduled_us in self.upcoming_us.extract_if(..=now_us, |_| true) {
             world.propagation().start_interval(now_us);
             if self
@@ -74,7 +85,13 @@ impl MeshObserver {
             {
                 world.propagation().start_faults(now_us);
             }
-            self.boundaries.insert(scheduled_us, Boundary::now(world));
+
+            let boundary = Boundary {
+                at_us: now_us,
+                sent: world.wire_bytes(),
+                saturated_us: self.saturated_us,
+            };
+            self.boundaries.insert(scheduled_us, boundary);
         }
         for (_, convergence) in &mut self.faults {
             convergence.observe(world);
@@ -92,6 +109,18 @@ impl MeshObserver {
         }
         if now_us >= self.next_sample_us || has_converged {
             self.sample(world);
+        }
+    }
+
+    /// Attributes the time since the previous observation to the links' current state.
+    fn observe_congestion(&mut self, world: &World) {
+        let elapsed_us = world.now_us().saturating_sub(self.observed_us);
+        self.observed_us += elapsed_us;
+
+        match world.congestion() {
+            Congestion::None => {}
+            Congestion::CatchingUp => self.catching_up_us += elapsed_us,
+            Congestion::Saturated => self.saturated_us += elapsed_us,
         }
     }
 
@@ -197,6 +226,7 @@ impl MeshObserver {
             divergence: obstacle.map(|obstacle| obstacle.to_string()),
             converge_s: at_end.time_s.ok().or(checked_s),
             heal_bytes: final_bytes - self.boundaries[end_us].sent.total(),
+            bandwidth_bound_s: self.catching_up_us as f64 / 1e6,
             ready_s: world.outcome().replication.ready_ms as f64 / 1e3,
             over_time: self.samples.clone(),
         })
@@ -211,15 +241,7 @@ impl MeshObserver {
         MeshPeriod::new(
             &world.propagation().delays(&(start.at_us..end.at_us)),
             end.sent.per_second_since(&start.sent, gateway_seconds),
+            (end.saturated_us - start.saturated_us) as f64 / 1e6 / seconds,
         )
-    }
-}
-
-impl Boundary {
-    fn now(world: &World) -> Self {
-        Self {
-            at_us: world.now_us(),
-            sent: world.wire_bytes(),
-        }
     }
 }

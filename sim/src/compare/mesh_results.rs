@@ -23,6 +23,8 @@ pub struct MeshResults {
     pub converge_s: Option<f64>,
     /// Bytes that all gateways sent during `converge_s`.
     pub heal_bytes: f64,
+    /// Seconds in which catching up took all the spare bandwidth of some link.
+    pub bandwidth_bound_s: f64,
     /// The longest time that a starting gateway took to become ready.
     pub ready_s: f64,
     /// A time series for charts, at equal intervals. Empty in a mean.
@@ -45,6 +47,8 @@ pub struct MeshPeriod {
     pub bytes_per_s: f64,
     /// The parts of `bytes_per_s`.
     pub bytes_per_s_by_kind: WireBytes,
+    /// The fraction of the time in which new updates queued for the bandwidth of some link.
+    pub saturated_ratio: f64,
     /// Delays in seconds, each with the fraction of deliveries that took no longer. Empty in a mean.
     #[serde(skip)]
     pub distribution: Vec<(f64, f64)>,
@@ -77,6 +81,7 @@ impl MeshResults {
             divergence: runs.iter().find_map(|run| run.divergence.clone()),
             converge_s: total_converge_s.map(|total_s| total_s / runs.len() as f64),
             heal_bytes: mean(runs.iter().map(|run| run.heal_bytes))?,
+            bandwidth_bound_s: mean(runs.iter().map(|run| run.bandwidth_bound_s))?,
             ready_s: mean(runs.iter().map(|run| run.ready_s))?,
             over_time: Vec::new(),
         })
@@ -84,7 +89,7 @@ impl MeshResults {
 }
 
 impl MeshPeriod {
-    pub(super) fn new(delays: &Delays, bytes_per_s: WireBytes) -> Self {
+    pub(super) fn new(delays: &Delays, bytes_per_s: WireBytes, saturated_ratio: f64) -> Self {
         Self {
             propagation_p50_s: delays.quantile_s(0.5),
             propagation_p99_s: delays.quantile_s(0.99),
@@ -92,6 +97,7 @@ impl MeshPeriod {
             undelivered: delays.undelivered as f64,
             bytes_per_s: bytes_per_s.total(),
             bytes_per_s_by_kind: bytes_per_s,
+            saturated_ratio,
             distribution: delays.distribution(),
         }
     }
@@ -119,6 +125,7 @@ impl MeshPeriod {
                 membership: average(|run| run.bytes_per_s_by_kind.membership),
                 transport: average(|run| run.bytes_per_s_by_kind.transport),
             },
+            saturated_ratio: average(|run| run.saturated_ratio),
             distribution: Vec::new(),
         }
     }

@@ -346,10 +346,17 @@ impl Plan {
         groups
     }
 
-    /// Returns the zones of the workers and clients. The list is empty if only the gateways are in zones.
+    /// Returns the zones. Every zone has gateways, and may also have workers and clients.
     #[must_use]
     pub fn zones(&self) -> &[Zone] {
         self.serving.as_ref().map_or(&[], |serving| &serving.zones)
+    }
+
+    /// Returns whether workers or clients are in zones. Otherwise, zones affect only the mesh.
+    pub(crate) fn has_zoned_requests(&self) -> bool {
+        let is_zoned = |workload: &Traffic| workload.client.zone.is_some();
+        self.groups().iter().any(|group| group.zone.is_some())
+            || self.traffic().iter().any(is_zoned)
     }
 
     /// Returns the workloads.

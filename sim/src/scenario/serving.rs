@@ -63,7 +63,7 @@ pub struct Serving {
     /// Starts and stops workers according to the load.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaler: Option<AutoscalerPlan>,
-    /// The zones that groups and clients refer to. Unless the list is empty, it covers all gateways in order.
+    /// The zones, which groups and clients may refer to. Unless the list is empty, it covers all gateways in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub zones: Vec<Zone>,
     /// Whether the routers and mesh nodes are told no zones. Requests still pay the delays between zones.

@@ -6,6 +6,7 @@
 use super::checks::{CHECK_US, FULL_CHECK_US};
 use super::propagation::Propagation;
 use super::{Checks, World};
+use crate::kernel::network::Congestion;
 
 const TRACKED: &str = "propagation should be tracked before it is read";
 
@@ -23,6 +24,11 @@ impl World {
     /// Starts measuring propagation delays. Must be called before the first event.
     pub(crate) fn track_propagation(&mut self) {
         self.propagation = Some(Propagation::new(self.plan.nodes));
+    }
+
+    /// Returns how busy the busiest link between gateways is.
+    pub(crate) fn congestion(&self) -> Congestion {
+        self.network.congestion(self.now_us)
     }
 
     pub(crate) fn propagation(&mut self) -> &mut Propagation {

@@ -52,7 +52,7 @@ impl Twin {
 
         match self {
             Self::OneGateway => {
-                if covey.plan.nodes == 1 || !covey.plan.zones().is_empty() {
+                if covey.plan.nodes == 1 || covey.plan.has_zoned_requests() {
                     return None;
                 }
                 covey.plan.events.retain(|event| {
@@ -60,6 +60,7 @@ impl Twin {
                         || matches!(event.fault, Fault::Step { .. } | Fault::Freeze { .. })
                 });
                 twin = covey.clone();
+                serving(&mut twin).zones.clear();
                 twin.plan = with_one_gateway(twin.plan);
             }
             Self::NoFault => {
@@ -73,7 +74,7 @@ impl Twin {
                 twin.plan.events.clear();
             }
             Self::SeparateZones => {
-                if covey.plan.zones().is_empty() {
+                if !covey.plan.has_zoned_requests() {
                     return None;
                 }
                 twin = covey.clone();

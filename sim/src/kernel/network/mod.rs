@@ -19,6 +19,7 @@ use covey_mesh::status::LinkQuality;
 
 use crate::kernel::Random;
 use crate::scenario::{Cut, NetworkPlan, PathOverride};
+pub use paths::Congestion;
 use paths::Paths;
 use queues::{QueueSize, SendQueues};
 pub use stream::Frame;
@@ -456,6 +457,12 @@ impl Network {
     #[must_use]
     pub fn is_too_slow_to_connect(&self, one: usize, other: usize) -> bool {
         self.paths.is_too_slow_to_connect(one, other)
+    }
+
+    /// Returns how busy the busiest bottleneck is.
+    #[must_use]
+    pub fn congestion(&self, now_us: u64) -> Congestion {
+        self.paths.congestion(now_us)
     }
 
     /// Returns the frames that have not left their senders by `now_us`.

@@ -23,6 +23,21 @@ const PACKET_BYTES: u64 = 1_480;
 /// QUIC's default `max_ack_delay`, which is part of the probe timeout.
 const ACK_DELAY_US: u64 = 25_000;
 
+/// A bottleneck is saturated while a new update would wait this long for it. Ordinary bursts drain sooner.
+const SATURATED_BACKLOG_US: u64 = 250_000;
+
+/// How busy the busiest bottleneck in the network is, from least to most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Congestion {
+    /// There is spare bandwidth.
+    #[default]
+    None,
+    /// Bulk data takes all the bandwidth that new updates leave.
+    CatchingUp,
+    /// Even new updates queue up.
+    Saturated,
+}
+
 /// The current properties of one direction between two gateways.
 #[derive(Clone, Copy, Debug, Default)]
 struct Path {
@@ -193,6 +208,19 @@ impl Paths {
             .flat_map(Path::bottlenecks)
             .map(|bandwidth| bandwidth.bytes_per_s)
             .min()
+    }
+
+    pub(super) fn congestion(&self, now_us: u64) -> Congestion {
+        let levels = self.backlogs.values().map(|backlog| {
+            if backlog.urgent_until_us >= now_us + SATURATED_BACKLOG_US {
+                Congestion::Saturated
+            } else if backlog.bulk_until_us > now_us {
+                Congestion::CatchingUp
+            } else {
+                Congestion::None
+            }
+        });
+        levels.max().unwrap_or_default()
     }
 
     /// Draws the duration of a handshake in which the gateways take turns to send `flights` times. Returns `None` if the

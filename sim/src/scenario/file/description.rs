@@ -9,7 +9,7 @@ use covey_mesh::limits::GATEWAYS_MAX;
 
 use super::error::{FileError, KeyError, in_range};
 use super::expect::RunMode;
-use super::keys::Keys;
+use super::keys::{Keys, NetworkKeys};
 use super::origin::Origin;
 use super::quantity::Time;
 use super::schedule::Schedule;
@@ -258,6 +258,7 @@ impl Description {
             has_automatic_warmup: schedule.has_automatic_warmup,
             measured_ms: schedule.measured_ms,
             faults: schedule.timeline.windows,
+            has_network_settings: keys.network != NetworkKeys::default(),
             slo: keys.slo.into(),
             expectations: keys.expect.parse(quick_scale, &self.workloads)?,
             engines: self.engines.clone(),
@@ -324,13 +325,6 @@ impl Description {
             group.workers = *size;
         }
 
-        // Zones that contain only gateways affect nothing but the mesh's network.
-        let is_zone_used = has_worker_zones(&self.keys)
-            || workloads
-                .iter()
-                .any(|workload| workload.client.zone.is_some());
-        let zones = if is_zone_used { fleet.zones } else { &[] };
-
         Serving {
             workload: Source::Traffic(workloads),
             from_ms: START_MS,
@@ -348,7 +342,7 @@ impl Description {
             worker_delay_ms: 0,
             has_local_clocks: false,
             autoscaler: None,
-            zones: zones.to_vec(),
+            zones: fleet.zones.to_vec(),
             ignores_zones: self.keys.ignore_zones,
             router_seed: 0,
         }

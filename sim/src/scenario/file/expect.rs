@@ -550,7 +550,7 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
             sentences.push(format!("MISSED: {expected}, but the result was {actual}."));
         } else {
             let reason = if expectation.metric == Metric::Mesh(MeshMetric::Converge) {
-                "the mesh did not converge"
+                "the mesh never converged"
             } else if matches!(
                 expectation.metric,
                 Metric::Mesh(MeshMetric::PropagationP50 | MeshMetric::PropagationP99)

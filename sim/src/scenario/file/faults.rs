@@ -45,6 +45,8 @@ pub struct FaultWindow {
     pub during_ms: Range<u64>,
     /// The gateways or workers that the fault stops.
     pub stops: Vec<Process>,
+    /// Whether the fault targets gateways or their links, as opposed to workers or the load.
+    pub affects_mesh: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +105,7 @@ impl Timeline {
                 name: fault.name.clone(),
                 during_ms: fault.during_ms.clone(),
                 stops,
+                affects_mesh: fault.targets.role == Role::Gateway,
             });
             scheduled.push(fault);
         }

@@ -37,8 +37,8 @@ pub(super) struct Keys {
     /// "stick-table", "hash"]`.
     pub(super) compare: Vec<Method>,
     /// How long requests arrive, up to 30 days. This includes a fixed `warmup`, in which case the run ends 45 s after
-    /// the warm-up or 5 s after the last fault by default. Default: long enough for about 10,000 requests (1 to 60
-    /// minutes) and a minute after the last fault; or the whole trace; or all `total_sessions`.
+    /// the warm-up or 5 s after the last fault by default. Default: until a minute after the last fault; without
+    /// faults, long enough for about 10,000 requests (1 to 60 minutes); or the whole trace; or all `total_sessions`.
     pub(super) duration: Option<Time>,
     /// A fixed warm-up period, whose requests are not measured. Default: until the run reaches a [steady
     /// state](simulator.md#steady-state).
@@ -543,7 +543,7 @@ impl Default for AutoscalerKeys {
 }
 
 /// The network between gateways.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [network]")]
 pub(super) struct NetworkKeys {
     /// One-way delay between gateways. Default: `"1ms"`.
@@ -584,7 +584,7 @@ pub(super) struct ZoneKeys {
 }
 
 /// The network between zones.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table: [[network.link]]")]
 pub(super) struct LinkKeys {
     /// Two zones, such as `["eu", "us"]`. To describe the network within a zone, name it twice. Default: every pair of

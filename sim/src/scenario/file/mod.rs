@@ -85,6 +85,8 @@ pub struct Scenario {
     pub measured_ms: Range<u64>,
     /// The faults in file order.
     pub faults: Vec<FaultWindow>,
+    /// Whether the file's `[network]` table differs from the default.
+    pub has_network_settings: bool,
     /// The SLO against which goodput is measured.
     pub slo: Slo,
     /// Expected results of the first method.
@@ -108,6 +110,12 @@ impl Scenario {
     #[must_use]
     pub fn is_checked(&self) -> bool {
         self.checks > Checks::Off
+    }
+
+    /// Returns whether the file sets its own SLO. The default is so lenient that meeting it says little.
+    #[must_use]
+    pub fn has_slo(&self) -> bool {
+        self.slo != Slo::default()
     }
 
     /// Returns when a fault is active, in seconds on the scenario file's timeline.

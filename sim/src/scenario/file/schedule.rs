@@ -143,8 +143,8 @@ impl Schedule {
             let is_any_finite = workloads.iter().any(Traffic::is_finite);
             self.trace_end_ms(trace_ms, is_any_finite, is_quick)
         } else if self.has_automatic_warmup {
-            let enough_requests_ms = start_ms + steady_duration_ms(workloads);
-            enough_requests_ms.max(recovered_ms.unwrap_or(0))
+            // More requests after the faults would only dilute their effect on the results.
+            recovered_ms.unwrap_or_else(|| start_ms + steady_duration_ms(workloads))
         } else if workloads.iter().all(Traffic::is_finite) {
             // The window grows at run time until the last session ends, so it only has to be non-empty.
             recovered_ms.unwrap_or(start_ms + 1)

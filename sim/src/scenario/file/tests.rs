@@ -89,6 +89,14 @@ fn faults_without_times_follow_each_other() {
 }
 
 #[test]
+fn a_run_with_little_traffic_still_ends_a_minute_after_its_last_fault() {
+    let text =
+        "workload.sessions = '1/s'\nfault = [{ partition = 'gw-0', at = '20s', for = '30s' }]";
+    let scenario = parse(text).expect("a valid test");
+    assert_eq!(scenario.measured_ms, START_MS..START_MS + 110_000);
+}
+
+#[test]
 fn each_fault_ends_and_affects_only_its_targets() {
     let of = |keys: &str| faults(&format!("[[fault]]\nat = '20s'\nfor = '3s'\n{keys}"));
     let down = |worker, count, for_ms| Fault::WorkersDown {

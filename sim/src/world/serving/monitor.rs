@@ -53,7 +53,7 @@ struct LimitedTenant {
 impl Monitor {
     pub(super) fn new(plan: &Plan) -> Self {
         let mut monitor = Self::default();
-        if !plan.zones().is_empty() {
+        if plan.has_zoned_requests() {
             let links = plan.network.overrides.iter();
             let longest_us = links.filter_map(|link| link.delay_us).max();
             monitor.zone_delay_us = longest_us.unwrap_or(0).min(ZONE_DELAY_US_MAX);

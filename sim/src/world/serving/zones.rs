@@ -79,7 +79,7 @@ impl Zones {
             .as_ref()
             .is_some_and(|serving| serving.ignores_zones);
         zones.has_workers = zones.of_worker.iter().any(Option::is_some);
-        zones.are_configured = zones.has_workers && !are_ignored;
+        zones.are_configured = !are_ignored;
         zones.paths = vec![vec![ZonePath::default(); zones.zones.len()]; zones.of_gateway.len()];
         zones
     }
