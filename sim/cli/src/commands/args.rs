@@ -7,7 +7,7 @@ use super::send::SendArgs;
 use super::{CalibrateArgs, PlanArgs, PlayArgs, RunArgs, ScenariosArgs, ShrinkArgs, SwarmArgs};
 use crate::demo::DemoArgs;
 
-/// Simulates a fleet of gateways and LLM workers, to show what Covey gains and how faults affect requests
+/// Simulates gateways, LLM workers and the network between them, to show what Covey gains and what delays, packet loss and faults cost
 #[derive(Parser)]
 #[command(
     name = "covey-sim",
@@ -23,7 +23,7 @@ pub struct Cli {
 /// A subcommand of `covey-sim`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Simulate a fleet with its traffic and faults, and compare routing methods
+    /// Simulate a fleet with its traffic, network and faults, and compare routing methods
     Run(Box<RunArgs>),
     /// Find the fewest workers, or the highest load, that meet an SLO
     Plan(PlanArgs),

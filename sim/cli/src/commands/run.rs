@@ -20,7 +20,7 @@ use super::progress::Progress;
 use super::scenario_args::{ScenarioArgs, Selected};
 use super::sweep_args::SweepArgs;
 use super::{exit_code, print, print_stderr, with_mutant};
-use crate::report::{SweepPoint, comparison_report, sweep_report};
+use crate::report::{SweepPoint, run_report};
 
 /// Arguments for `covey-sim run`.
 #[derive(Args, Debug)]
@@ -230,10 +230,7 @@ fn report_comparisons(
         print_timeline(&only.scenario, checks);
     }
 
-    let report = match points {
-        [only] => comparison_report(&only.scenario, &only.results),
-        _ => sweep_report(points),
-    };
+    let report = run_report(points);
     args.sweep.print_results(&report, points, to_json);
 
     let command = format!("covey-sim run {}", scenario_arguments(args));

@@ -24,13 +24,16 @@ pub(super) fn table(comparisons: &[(String, &[MethodResults])]) -> Option<Table>
         return None;
     }
 
-    let mut table = Table::new([
-        "goodput",
-        "GPU-hours",
-        "mean workers",
-        "peak workers",
-        "final workers",
-    ]);
+    let mut table = Table::new(
+        "Autoscaling",
+        [
+            "goodput",
+            "GPU-hours",
+            "mean workers",
+            "peak workers",
+            "final workers",
+        ],
+    );
     for (label, methods) in comparisons {
         let methods: Vec<_> = methods.iter().collect();
         table.add_section(label, &methods, row);
@@ -58,13 +61,14 @@ pub(super) fn charts(
             count,
         ));
     }
-    Some(ChartSection::new(
+    Some(ChartSection::over_time(
         "The autoscaler, in the first seed",
+        scenario,
         charts,
     ))
 }
 
-fn has_autoscaler(comparisons: &[(String, &[MethodResults])]) -> bool {
+pub(super) fn has_autoscaler(comparisons: &[(String, &[MethodResults])]) -> bool {
     comparisons
         .iter()
         .any(|(_, methods)| methods[0].mean.autoscaling.is_some())

@@ -1,34 +1,26 @@
-//! Draws the HTML report's line charts as inline SVG.
+//! Lays out the HTML report's line charts, which `page.html` draws.
+//!
+//! All positions are percentages of the plot area. The page stretches the lines to any width and sets the labels as
+//! ordinary text, so that they keep their size on a phone. A plotting library would scale the text with the image, and
+//! could not follow the reader's color scheme.
 
-use std::error::Error;
 use std::ops::Range;
 
 use covey_simulator::scenario::file::Scenario;
-use plotters::coord::Shift;
-use plotters::prelude::*;
-use plotters::style::text_anchor::{HPos, Pos, VPos};
 use serde::Serialize;
 
-/// The Okabe-Ito palette, which color-blind readers can distinguish.
-const LINE_COLORS: [(u8, u8, u8); 7] = [
-    (0, 114, 178),
-    (230, 159, 0),
-    (0, 158, 115),
-    (204, 121, 167),
-    (86, 180, 233),
-    (213, 94, 0),
-    (0, 0, 0),
-];
-const TEXT_COLOR: RGBColor = RGBColor(86, 99, 115);
-const FAULT_COLOR: RGBColor = RGBColor(180, 40, 40);
-/// A chart's width and height in pixels.
-const SIZE: (u32, u32) = (560, 230);
+use super::format::{pluralize, trim_zeros};
+use super::scenario::fault_label;
+
 /// Lines with more points than this are drawn without point markers.
 const MARKERS_MAX: usize = 20;
-/// Fault labels alternate between this many rows, so that neighboring labels do not overlap.
-const FAULT_LABEL_ROWS: usize = 2;
-/// The minimum distance between integer ticks, as a fraction of the axis. Closer labels would overlap.
-const TICK_GAP_MIN: f64 = 0.06;
+/// The most intervals between the ticks of a numeric axis.
+const X_INTERVALS_MAX: f64 = 6.0;
+const Y_INTERVALS_MAX: f64 = 5.0;
+/// How many characters of a label fit across the narrowest plot.
+const PLOT_CHARACTERS: f64 = 38.0;
+/// The most faults that a section's note names.
+const NAMED_FAULTS_MAX: usize = 12;
 
 /// A named series of (x, y) points. A y value of NaN leaves a gap.
 pub(super) struct Line {
@@ -36,25 +28,15 @@ pub(super) struct Line {
     pub(super) points: Vec<(f64, f64)>,
 }
 
-impl Line {
-    /// Returns the parts between the gaps.
-    fn segments(&self) -> impl Iterator<Item = &[(f64, f64)]> {
-        self.points
-            .split(|(_, y)| y.is_nan())
-            .filter(|segment| !segment.is_empty())
-    }
-}
-
 /// A chart's x-axis and annotations.
+#[derive(Default)]
 pub(super) struct Axis {
     title: String,
     /// Labels for the positions 0, 1, 2 and so on. Empty for a numeric axis.
     pub(super) categories: Vec<String>,
-    /// The name and time range of each fault, drawn as a shaded band.
-    pub(super) faults: Vec<(String, Range<f64>)>,
-    /// Whether ticks are labeled with whole numbers, and include the `answers`.
-    pub(super) has_integer_ticks: bool,
-    /// For each line, the position to mark with a vertical rule in its color.
+    /// The time range of each fault, drawn as a shaded and numbered band.
+    faults: Vec<Range<f64>>,
+    /// For each line, the position to mark with a tick and with a vertical rule in its color.
     pub(super) answers: Vec<Option<f64>>,
     /// A y value to mark with a horizontal rule.
     pub(super) target: Option<f64>,
@@ -67,100 +49,135 @@ impl Axis {
     pub(super) fn new(title: &str) -> Self {
         Self {
             title: title.to_owned(),
-            categories: Vec::new(),
-            faults: Vec::new(),
-            has_integer_ticks: false,
-            answers: Vec::new(),
-            target: None,
-            background: Vec::new(),
+            ..Self::default()
         }
     }
 
     /// Creates a time axis with a scenario's faults.
     pub(super) fn timeline(scenario: &Scenario) -> Self {
-        let mut axis = Self::new("seconds");
-        for fault in &scenario.faults {
-            axis.faults
-                .push((fault.name.clone(), scenario.fault_seconds(fault)));
+        let faults = scenario.faults.iter();
+        Self {
+            faults: faults.map(|fault| scenario.fault_seconds(fault)).collect(),
+            ..Self::new("seconds")
         }
-        axis
     }
 
-    /// Returns ticks at the answers, and at the round numbers that fit between them. Earlier answers take precedence.
-    fn integer_ticks(&self, range: &Range<f64>) -> Vec<f64> {
-        let gap_min = TICK_GAP_MIN * (range.end - range.start);
-        let magnitude = 10_f64.powf(gap_min.log10().floor()).max(1.0);
-        let step = [magnitude, 2.0 * magnitude, 5.0 * magnitude]
-            .into_iter()
-            .find(|step| *step >= gap_min)
-            .unwrap_or(10.0 * magnitude);
-        let multiples = (range.start / step).ceil() as u64..=(range.end / step) as u64;
+    /// Returns a range that covers all categories, or else all points and faults.
+    fn range(&self, lines: &[Line]) -> Range<f64> {
+        if !self.categories.is_empty() {
+            return -0.5..self.categories.len() as f64 - 0.5;
+        }
+
+        let points = lines.iter().flat_map(|line| &line.points).map(|&(x, _)| x);
+        let fault_times = self
+            .faults
+            .iter()
+            .flat_map(|fault| [fault.start, fault.end]);
+        let values = points.chain(fault_times);
+        let min = values.clone().reduce(f64::min).unwrap_or(0.0);
+        let max = values.fold(min, f64::max);
+
+        let margin = if max > min { 0.03 * (max - min) } else { 1.0 };
+        min - margin..max + margin
+    }
+
+    /// Returns the labels that fit: evenly spaced categories, or the answers and the round numbers between them.
+    fn labels(&self, scale: &Scale) -> Vec<Label> {
+        if !self.categories.is_empty() {
+            let lengths = self.categories.iter().map(|name| name.chars().count());
+            let width = label_width(lengths.max().unwrap_or(0));
+            let step = (width * self.categories.len() as f64 / 100.0).ceil() as usize;
+
+            let shown = self.categories.iter().enumerate().step_by(step);
+            return shown
+                .map(|(index, name)| Label::new(scale.x(index as f64), name.clone()))
+                .collect();
+        }
+
+        let Range { start, end } = scale.x_range;
+        let step = round_step((end - start) / X_INTERVALS_MAX).max(1.0);
+        let multiples = (start / step).ceil() as u64..=(end / step) as u64;
         let round_numbers = multiples.map(|multiple| multiple as f64 * step);
 
-        let mut ticks = Vec::<f64>::new();
-        for candidate in self.answers.iter().flatten().copied().chain(round_numbers) {
-            if ticks
-                .iter()
-                .all(|tick| (tick - candidate).abs() >= gap_min.max(1.0))
-            {
-                ticks.push(candidate);
-            }
-        }
-        ticks
-    }
-
-    /// Returns how many ticks `plotters` may place by itself.
-    fn ticks_max(&self) -> usize {
-        if self.has_integer_ticks {
-            0
-        } else if self.categories.is_empty() {
-            8
-        } else {
-            self.categories.len() + 1
-        }
-    }
-
-    /// Returns the category at `x`, or `x` itself rounded to three decimal places. Ticks between categories are blank.
-    fn tick_label(&self, x: f64) -> String {
-        match self.categories.get(x as usize) {
-            // Adding zero turns -0 into 0.
-            None => ((x * 1e3).round() / 1e3 + 0.0).to_string(),
-            Some(category) if x.fract() == 0.0 => category.clone(),
-            Some(_) => String::new(),
-        }
+        let values = self.answers.iter().flatten().copied().chain(round_numbers);
+        without_overlaps(values.map(|x| Label::new(scale.x(x), format!("{x:.0}"))))
     }
 }
 
-/// A rendered line chart.
+/// A line chart that is ready to draw.
 #[derive(Serialize)]
 pub(super) struct Chart {
     title: String,
-    /// Each line's name and CSS color.
-    legend: Vec<(String, String)>,
-    svg: String,
+    x_title: String,
+    x_labels: Vec<Label>,
+    y_labels: Vec<Label>,
+    series: Vec<Series>,
+    /// The points of the gray lines, in SVG syntax.
+    background: Vec<String>,
+    bands: Vec<Band>,
+    /// The faults' numbers, as far as they fit.
+    band_labels: Vec<Label>,
+    target: Option<Label>,
 }
 
 impl Chart {
-    /// Draws a chart. `format_y` formats the labels on the y-axis.
+    /// Lays out a chart whose y-axis starts at zero. `format_y` formats the values on that axis.
     pub(super) fn new(
         title: &str,
         axis: &Axis,
         lines: &[Line],
         format_y: fn(f64) -> String,
     ) -> Self {
-        let mut svg = String::new();
-        draw(&mut svg, axis, lines, format_y).expect("drawing into a string cannot fail");
+        let values = lines.iter().flat_map(|line| &line.points).map(|&(_, y)| y);
+        let positive_values = values.chain(axis.target).filter(|y| *y > 0.0);
+        let y_max = positive_values.reduce(f64::max).unwrap_or(1.0);
+        let y_step = round_step(y_max / Y_INTERVALS_MAX);
+        let y_intervals = (y_max / y_step).ceil();
+        let scale = Scale {
+            x_range: axis.range(lines),
+            y_top: y_intervals * y_step,
+        };
 
-        let mut legend = Vec::new();
+        let y_label = |y: f64| Label::new(scale.y(y), trim_zeros(&format_y(y)));
+        let mut y_labels: Vec<_> = (0..=y_intervals as u64)
+            .map(|multiple| y_label(multiple as f64 * y_step))
+            .collect();
+        y_labels.dedup_by(|upper, lower| upper.text == lower.text);
+
+        let mut series = Vec::new();
         for (index, line) in lines.iter().enumerate() {
-            let css_color = format!("rgb{:?}", line_color(index).rgb());
-            legend.push((line.name.clone(), css_color));
+            let answer = axis.answers.get(index).copied().flatten();
+            series.push(Series {
+                name: line.name.clone(),
+                polylines: scale.polylines(line),
+                markers: scale.markers(line, format_y),
+                answer: answer.map(|x| scale.x(x)),
+            });
         }
 
+        let bands: Vec<_> = axis
+            .faults
+            .iter()
+            .map(|fault| Band {
+                start: scale.x(fault.start),
+                end: scale.x(fault.end),
+            })
+            .collect();
+        let band_labels = (1..).zip(&bands).map(|(number, band): (u32, _)| {
+            Label::new(band.start.midpoint(band.end), number.to_string())
+        });
+
+        let background = axis.background.iter();
         Self {
             title: title.to_owned(),
-            legend,
-            svg,
+            x_title: axis.title.clone(),
+            x_labels: axis.labels(&scale),
+            y_labels,
+            series,
+            background: background.flat_map(|line| scale.polylines(line)).collect(),
+            band_labels: without_overlaps(band_labels),
+            bands,
+            target: axis.target.map(y_label),
         }
     }
 }
@@ -169,6 +186,10 @@ impl Chart {
 #[derive(Serialize)]
 pub(super) struct ChartSection {
     heading: String,
+    /// The key to the numbered bands.
+    faults: Vec<String>,
+    /// Says how many faults the key leaves out.
+    more_faults: Option<String>,
     charts: Vec<Chart>,
 }
 
@@ -176,141 +197,173 @@ impl ChartSection {
     pub(super) fn new(heading: &str, charts: Vec<Chart>) -> Self {
         Self {
             heading: heading.to_owned(),
+            faults: Vec::new(),
+            more_faults: None,
             charts,
         }
     }
-}
 
-/// Returns a line's color, falling back to a larger palette when [`LINE_COLORS`] runs out.
-fn line_color(index: usize) -> RGBColor {
-    let (red, green, blue) = match LINE_COLORS.get(index) {
-        Some(color) => *color,
-        None => Palette99::pick(index - LINE_COLORS.len()).rgb(),
-    };
-    RGBColor(red, green, blue)
-}
-
-/// Returns an x range that covers all points, with a small margin on each side.
-fn x_range(lines: &[Line]) -> Range<f64> {
-    let values = lines.iter().flat_map(|line| &line.points).map(|&(x, _)| x);
-    let min = values.clone().reduce(f64::min).unwrap_or(0.0);
-    let max = values.fold(min, f64::max);
-
-    let margin = if max > min { 0.03 * (max - min) } else { 1.0 };
-    min - margin..max + margin
-}
-
-/// Returns the top of the y-axis: 5% above the highest point, plus 10% for each row of fault labels.
-fn y_top(axis: &Axis, lines: &[Line]) -> f64 {
-    let values = lines.iter().flat_map(|line| &line.points).map(|&(_, y)| y);
-    let max = values
-        .chain(axis.target)
-        .filter(|y| *y > 0.0)
-        .reduce(f64::max)
-        .unwrap_or(1.0);
-
-    let label_rows = axis.faults.len().min(FAULT_LABEL_ROWS);
-    (1.05 + 0.1 * label_rows as f64) * max
-}
-
-/// Draws the axes, the fault bands and the lines into `svg`.
-fn draw(
-    svg: &mut String,
-    axis: &Axis,
-    lines: &[Line],
-    format_y: fn(f64) -> String,
-) -> Result<(), Box<dyn Error>> {
-    let top = y_top(axis, lines);
-    let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
-    let mut chart = ChartBuilder::on(&area)
-        .margin(8)
-        .margin_right(24)
-        .x_label_area_size(38)
-        .y_label_area_size(70)
-        .build_cartesian_2d(x_range(lines), 0.0..top)?;
-
-    // Draw the axes and the horizontal grid lines, which `plotters` calls a mesh.
-    let font = ("sans-serif", 15).into_font();
-    chart
-        .configure_mesh()
-        .disable_x_mesh()
-        .max_light_lines(0)
-        .bold_line_style(TEXT_COLOR.mix(0.15))
-        .axis_style(TEXT_COLOR.mix(0.4))
-        .label_style(font.color(&TEXT_COLOR))
-        .x_desc(&axis.title)
-        .x_labels(axis.ticks_max())
-        .x_label_formatter(&|x| axis.tick_label(*x))
-        .y_labels(6)
-        .y_label_formatter(&|y| format_y(*y).replace(".0%", "%"))
-        .draw()?;
-
-    for (index, (name, during)) in axis.faults.iter().enumerate() {
-        let corners = [(during.start, 0.0), (during.end, top)];
-        chart.draw_series([Rectangle::new(corners, FAULT_COLOR.mix(0.08).filled())])?;
-
-        let label_row = index % FAULT_LABEL_ROWS;
-        let position = (during.start, top * (1.0 - 0.09 * label_row as f64));
-        chart.draw_series([Text::new(name.clone(), position, font.color(&FAULT_COLOR))])?;
-    }
-
-    let range = x_range(lines);
-    if axis.has_integer_ticks {
-        for tick in axis.integer_ticks(&range) {
-            draw_tick(&area, chart.backend_coord(&(tick, 0.0)), tick)?;
+    /// Creates a section for charts on an [`Axis::timeline`].
+    pub(super) fn over_time(heading: &str, scenario: &Scenario, charts: Vec<Chart>) -> Self {
+        let named = scenario.faults.iter().take(NAMED_FAULTS_MAX);
+        let unnamed = scenario.faults.len() - named.len();
+        Self {
+            faults: named.map(|fault| fault_label(scenario, fault)).collect(),
+            more_faults: (unnamed > 0).then(|| format!("and {}", pluralize(unnamed, "more fault"))),
+            ..Self::new(heading, charts)
         }
     }
-    if let Some(target) = axis.target {
-        let rule = vec![(range.start, target), (range.end, target)];
-        chart.draw_series([PathElement::new(rule, FAULT_COLOR)])?;
-        let label = format!("target: {}", format_y(target).replace(".0%", "%"));
-        let style = font
-            .color(&FAULT_COLOR)
-            .pos(Pos::new(HPos::Right, VPos::Top));
-        chart.draw_series([Text::new(label, (range.end, target - 0.02 * top), style)])?;
+}
+
+/// Text at a position along one axis.
+#[derive(Serialize)]
+struct Label {
+    at: f64,
+    text: String,
+}
+
+impl Label {
+    const fn new(at: f64, text: String) -> Self {
+        Self { at, text }
     }
-    for (index, answer) in axis.answers.iter().enumerate().rev() {
-        if let Some(x) = *answer {
-            chart.draw_series([PathElement::new(
-                vec![(x, 0.0), (x, top)],
-                line_color(index),
-            )])?;
+}
+
+#[derive(Serialize)]
+struct Series {
+    name: String,
+    /// The parts between the gaps, in SVG syntax.
+    polylines: Vec<String>,
+    markers: Vec<Marker>,
+    answer: Option<f64>,
+}
+
+#[derive(Serialize)]
+struct Marker {
+    x: f64,
+    y: f64,
+    value: String,
+}
+
+#[derive(Serialize)]
+struct Band {
+    start: f64,
+    end: f64,
+}
+
+/// Converts values to percentages of the plot area, from its top left corner.
+struct Scale {
+    x_range: Range<f64>,
+    y_top: f64,
+}
+
+impl Scale {
+    fn x(&self, x: f64) -> f64 {
+        let Range { start, end } = self.x_range;
+        to_percent((x - start) / (end - start))
+    }
+
+    fn y(&self, y: f64) -> f64 {
+        to_percent(1.0 - y / self.y_top)
+    }
+
+    fn polylines(&self, line: &Line) -> Vec<String> {
+        let mut polylines = Vec::new();
+        for segment in line.points.split(|(_, y)| y.is_nan()) {
+            let points: Vec<_> = segment
+                .iter()
+                .map(|&(x, y)| format!("{},{}", self.x(x), self.y(y)))
+                .collect();
+            if points.len() > 1 {
+                polylines.push(points.join(" "));
+            }
+        }
+        polylines
+    }
+
+    fn markers(&self, line: &Line, format_y: fn(f64) -> String) -> Vec<Marker> {
+        if line.points.len() > MARKERS_MAX {
+            return Vec::new();
+        }
+
+        let points = line.points.iter().filter(|(_, y)| !y.is_nan());
+        points
+            .map(|&(x, y)| Marker {
+                x: self.x(x),
+                y: self.y(y),
+                value: format_y(y),
+            })
+            .collect()
+    }
+}
+
+/// Converts a fraction to a percentage with two decimal places.
+fn to_percent(fraction: f64) -> f64 {
+    (fraction * 1e4).round() / 1e2
+}
+
+/// Rounds a distance between ticks up to 1, 2 or 5 times a power of ten.
+fn round_step(step_min: f64) -> f64 {
+    let magnitude = 10_f64.powf(step_min.log10().floor());
+    [magnitude, 2.0 * magnitude, 5.0 * magnitude]
+        .into_iter()
+        .find(|step| *step >= step_min)
+        .unwrap_or(10.0 * magnitude)
+}
+
+/// Returns the width of a label with a space next to it, as a percentage of the narrowest plot.
+fn label_width(characters: usize) -> f64 {
+    100.0 * (characters + 1) as f64 / PLOT_CHARACTERS
+}
+
+/// Drops each label that would overlap an earlier one.
+fn without_overlaps(candidates: impl Iterator<Item = Label>) -> Vec<Label> {
+    let mut labels = Vec::<Label>::new();
+    for candidate in candidates {
+        let has_room = labels.iter().all(|label| {
+            let gap_min = label_width(label.text.len()).midpoint(label_width(candidate.text.len()));
+            (label.at - candidate.at).abs() >= gap_min
+        });
+        if has_room {
+            labels.push(candidate);
         }
     }
+    labels
+}
 
-    for segment in axis.background.iter().flat_map(Line::segments) {
-        chart.draw_series([PathElement::new(segment, TEXT_COLOR.mix(0.25))])?;
-    }
+#[cfg(test)]
+mod tests {
+    use super::super::format::percent;
+    use super::*;
 
-    // Draw in reverse order, so that the first line ends up on top.
-    for (index, line) in lines.iter().enumerate().rev() {
-        let style = line_color(index).filled().stroke_width(2);
-        let marker_size = if line.points.len() <= MARKERS_MAX {
-            3
-        } else {
-            0
+    fn chart(axis: &Axis) -> Chart {
+        let line = Line {
+            name: "covey".to_owned(),
+            points: vec![(0.0, 0.5), (100.0, 1.0)],
         };
-        for segment in line.segments() {
-            let series = LineSeries::new(segment.iter().copied(), style);
-            chart.draw_series(series.point_size(marker_size))?;
-        }
+        Chart::new("", axis, &[line], percent)
     }
 
-    Ok(area.present()?)
-}
+    fn texts(labels: &[Label]) -> Vec<&str> {
+        labels.iter().map(|label| label.text.as_str()).collect()
+    }
 
-/// Draws a tick and its label below a pixel on the x-axis.
-fn draw_tick(
-    area: &DrawingArea<SVGBackend<'_>, Shift>,
-    (x, y): (i32, i32),
-    value: f64,
-) -> Result<(), Box<dyn Error>> {
-    let font = ("sans-serif", 15).into_font();
-    let style = font
-        .color(&TEXT_COLOR)
-        .pos(Pos::new(HPos::Center, VPos::Top));
+    #[test]
+    fn close_faults_keep_their_bands_but_do_not_overprint_their_numbers() {
+        let mut axis = Axis::new("seconds");
+        axis.faults = vec![20.0..21.0, 20.0..21.0, 22.0..23.0, 60.0..70.0];
 
-    area.draw(&PathElement::new(vec![(x, y), (x, y + 5)], TEXT_COLOR))?;
-    area.draw(&Text::new(format!("{value:.0}"), (x, y + 10), style))?;
-    Ok(())
+        let chart = chart(&axis);
+        assert_eq!(chart.bands.len(), 4);
+        assert_eq!(texts(&chart.band_labels), ["1", "4"]);
+        assert_eq!(chart.y_labels.last().unwrap().text, "100%");
+    }
+
+    #[test]
+    fn long_categories_are_thinned_out() {
+        let mut axis = Axis::new("network.bandwidth");
+        axis.categories = (1..=6).map(|step| format!("{step}00kbit/s")).collect();
+
+        let labels = chart(&axis).x_labels;
+        assert_eq!(texts(&labels), ["100kbit/s", "300kbit/s", "500kbit/s"]);
+    }
 }

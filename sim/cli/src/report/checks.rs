@@ -3,17 +3,21 @@
 use covey_simulator::compare::{CheckResults, Comparison};
 use covey_simulator::scenario::file::Scenario;
 
-/// Says whether the invariants held, or returns `None` if the scenario does not check them.
-pub(super) fn describe_checks(scenario: &Scenario, comparison: &Comparison) -> Option<String> {
-    if !scenario.is_checked() {
+/// Says that the invariants held, or returns `None` if one was violated or the scenario does not check them.
+pub(super) fn describe_success(scenario: &Scenario, comparison: &Comparison) -> Option<String> {
+    if !scenario.is_checked() || comparison.failures().next().is_some() {
         return None;
     }
-    let Some(failure) = comparison.failures().next() else {
-        return Some(match scenario.plan.end_us {
-            Some(_) => "All invariants held until `advanced.end_us` stopped the run.".to_owned(),
-            None => "All invariants held.".to_owned(),
-        });
-    };
+
+    Some(match scenario.plan.end_us {
+        Some(_) => "All invariants held until `advanced.end_us` stopped the run.".to_owned(),
+        None => "All invariants held.".to_owned(),
+    })
+}
+
+/// Names the first violated invariant, if any.
+pub(super) fn describe_violation(scenario: &Scenario, comparison: &Comparison) -> Option<String> {
+    let failure = comparison.failures().next()?;
 
     let mut sentence = format!(
         "Invariant {} was violated at {:.3} s",

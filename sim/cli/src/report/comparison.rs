@@ -2,18 +2,18 @@
 //!
 //! The conclusion is about the first method, and the others are its baselines. Each method runs once per seed, and the
 //! report shows means across seeds, so even counts can be fractional. A [`Period`] holds the metrics for the whole run
-//! or for a part of it, such as a fault. Goodput is shown as the fraction of requests that meet the SLO's latency
+//! or for a part of it, such as a fault. If the file sets an SLO, goodput is the fraction of requests that meet the SLO's latency
 //! limits: time to first token (TTFT) and time per output token (TPOT).
 
+use std::cmp::Ordering;
+
 use covey_simulator::compare::{Comparison, MethodResults, Period, Results};
-use covey_simulator::scenario::file::{Scenario, describe_verdicts, to_file_seconds};
-use covey_simulator::world::WireBytes;
+use covey_simulator::scenario::file::Scenario;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::checks::{describe_checks, describe_trace};
 use super::format::{byte_rate, count, or_dash, percent, time};
-use super::table::{METRICS, Metric, Row, Table, metrics_row};
-use super::{Report, autoscaling, mesh, mesh_charts, scenario, tasks, zones};
+use super::table::{Metric, Table, metrics_row, request_metrics};
+use super::{Report, autoscaling, mesh, scenario, tasks, zones};
 
 /// The conclusion mentions throughput only if it differs between methods by more than this factor.
 const NOTABLE_THROUGHPUT_RATIO: f64 = 1.25;
@@ -22,93 +22,68 @@ const NOTABLE_GOODPUT: f64 = 0.995;
 
 /// A metric that is plotted over time but left out of the tables.
 const WAITING: Metric = Metric {
+    group: "",
     header: "waiting",
     title: "Requests waiting for their first token",
     value: |period| period.waiting,
     format: count,
 };
 
-/// Builds the report for `covey-sim run` without a sweep.
-pub(crate) fn comparison_report(scenario: &Scenario, comparison: &Comparison) -> Report {
-    let mut report = if scenario.is_protocol_test {
-        let first = &comparison.methods[0];
-        Report {
-            setup: vec![scenario::describe_measurement(scenario, &[first])],
-            remarks: first.mean.checks.iter().map(describe_trace).collect(),
-            ..Report::default()
-        }
-    } else {
-        requests_report(scenario, comparison)
-    };
-
-    add_mesh(&mut report, scenario, comparison);
-    report
-        .conclusion
-        .extend(describe_checks(scenario, comparison));
-    report.conclusion.extend(describe_verdicts(
-        &scenario.expectations,
-        &comparison.expectations,
-    ));
-    report
-}
-
-/// Adds the mesh's results. The sentences and charts are about the first method that has a mesh.
-fn add_mesh(report: &mut Report, scenario: &Scenario, comparison: &Comparison) {
-    let methods = mesh::with_mesh(&comparison.methods);
-    let Some(first) = methods.first() else { return };
-
-    // A mesh that does not converge matters more than any other result.
-    let divergences = methods
-        .iter()
-        .filter_map(|method| mesh::describe_divergence(scenario, method));
-    report.conclusion.splice(..0, divergences);
-    report.conclusion.extend(mesh::describe(&first.mean));
-    report
-        .chart_sections
-        .splice(..0, mesh_charts::charts(scenario, first));
-
-    // With three methods, the other tables already fill a terminal.
-    let is_html_only = comparison.methods.len() >= 3;
-    for mut table in [mesh::periods_table(&methods), mesh::traffic_table(&methods)] {
-        table.is_html_only = is_html_only;
-        report.tables.push(table);
-    }
-    if !is_html_only {
-        report.remarks.push(WireBytes::ESTIMATE_NOTE.to_owned());
-    }
-}
-
-/// Builds the part of the report that is about requests.
-fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
+/// Builds the part of a report without a sweep that is about requests. If the report leads with the mesh, `mesh_summary`
+/// replaces the sentences that compare the methods.
+pub(super) fn report(
+    scenario: &Scenario,
+    comparison: &Comparison,
+    mesh_summary: Option<Vec<String>>,
+) -> Report {
     let methods: Vec<_> = comparison.methods.iter().collect();
     let first = methods[0];
+    let has_slo = scenario.has_slo();
+    let is_about_mesh = mesh_summary.is_some();
 
+    let mut problems = Vec::from_iter(describe_silence(first));
     let mut conclusion = Vec::new();
-    conclusion.extend(describe_slo_misses(scenario, first));
-    conclusion.extend(describe_key_metrics(first, &methods[1..]));
-    conclusion.extend(describe_main_miss_cause(first));
+    if problems.is_empty() {
+        if has_slo {
+            conclusion.push(describe_goodput(first, &methods[1..]));
+            conclusion.extend(describe_main_miss_cause(first));
+        }
+        conclusion
+            .extend(mesh_summary.unwrap_or_else(|| describe_key_metrics(first, &methods[1..])));
+        conclusion.push(describe_errors(&first.mean));
+    }
+    if has_slo {
+        problems.extend(describe_slo_misses(scenario, first));
+    }
+
     conclusion.extend(zones::describe(first));
     conclusion.extend(autoscaling::describe(first));
     conclusion.extend(scenario::steady_state_warnings(scenario, &methods));
-    conclusion.extend(describe_fault_impact(first));
+    if !is_about_mesh {
+        conclusion.extend(describe_worst_fault(&first.mean));
+    }
+    conclusion.extend(describe_fault_timing(&first.mean));
     conclusion.extend(mesh::describe_restarts(&methods));
 
+    let whole_run = [("whole run".to_owned(), comparison.methods.as_slice())];
     let mut remarks = Vec::new();
     remarks.extend(comparison.methods.iter().filter_map(describe_gateway_cost));
     remarks.extend(comparison.methods.iter().filter_map(describe_unfinished));
-    remarks.extend(scenario::legend(scenario));
+    remarks.extend(scenario::legend(
+        scenario,
+        has_slo || autoscaling::has_autoscaler(&whole_run),
+    ));
 
-    let mut tables = tables(scenario, &methods);
-    let whole_run = [("whole run".to_owned(), comparison.methods.as_slice())];
+    let metrics = request_metrics(has_slo);
+    let mut tables = tables(scenario, metrics, &methods, is_about_mesh);
     tables.extend(autoscaling::table(&whole_run));
-    tables.extend(tasks::tables(scenario, &whole_run));
+    tables.extend(tasks::tables(scenario, &whole_run, is_about_mesh));
 
     let mut chart_sections = Vec::from_iter(autoscaling::charts(scenario, &whole_run));
-    chart_sections.push(time_series(scenario, &methods));
+    chart_sections.push(time_series(scenario, metrics, &methods));
 
     Report {
-        warnings: None,
-        summary: None,
+        problems,
         conclusion,
         setup: vec![
             scenario::describe_fleet(scenario),
@@ -117,35 +92,43 @@ fn requests_report(scenario: &Scenario, comparison: &Comparison) -> Report {
         tables,
         remarks,
         chart_sections,
+        ..Report::default()
     }
 }
 
-/// Describes the first method's goodput, cache hit rate, latency and errors, with the baselines in parentheses.
-fn describe_key_metrics(first: &MethodResults, baselines: &[&MethodResults]) -> Vec<String> {
-    let method = first.method;
-    let whole_run = &first.mean.whole;
+/// Says why a method has no results, or returns `None` if it has some.
+pub(super) fn describe_silence(method: &MethodResults) -> Option<String> {
+    let whole_run = &method.mean.whole;
     if whole_run.requests == 0.0 {
-        return vec![
+        return Some(
             "No request arrived after the warm-up; raise the load or `duration`.".to_owned(),
-        ];
+        );
     }
-    if whole_run.cache_hit_rate.is_none() {
-        return vec![format!("With {method}, no request received a response.")];
-    }
+    whole_run
+        .cache_hit_rate
+        .is_none()
+        .then(|| format!("With {}, no request received a response.", method.method))
+}
 
+fn describe_goodput(first: &MethodResults, baselines: &[&MethodResults]) -> String {
     let goodput = with_baselines(first, baselines, " of requests meet the SLO", |period| {
         or_dash(period.goodput_ratio, percent)
     });
+    format!("With {}, {goodput}.", first.method)
+}
+
+/// Describes the first method's cache hit rate and latency, with the baselines in parentheses.
+fn describe_key_metrics(first: &MethodResults, baselines: &[&MethodResults]) -> Vec<String> {
+    let whole_run = &first.mean.whole;
     let hit_rate = with_baselines(first, baselines, "", |period| {
         or_dash(period.cache_hit_rate, percent)
     });
-    let median_ttft = with_baselines(first, baselines, "", |period| {
-        or_dash(period.ttft_median_s, time)
+    let mean_ttft = with_baselines(first, baselines, "", |period| {
+        or_dash(period.ttft_mean_s, time)
     });
     let mut sentences = vec![
-        format!("With {method}, {goodput}."),
-        format!("The cache hit rate is {hit_rate}."),
-        format!("The median TTFT is {median_ttft}."),
+        format!("With {}, the cache hit rate is {hit_rate}.", first.method),
+        format!("The mean time to first token (TTFT) is {mean_ttft}."),
     ];
 
     // Under overload, methods trade tail latency for throughput, so the two are reported together.
@@ -162,8 +145,6 @@ fn describe_key_metrics(first: &MethodResults, baselines: &[&MethodResults]) -> 
         sentences.push(format!("The p99 TTFT is {p99_ttft}."));
         sentences.push(format!("The throughput is {throughput}."));
     }
-
-    sentences.push(describe_errors(&first.mean));
     sentences
 }
 
@@ -260,7 +241,7 @@ pub(super) fn describe_main_miss_cause(method: &MethodResults) -> Option<String>
 }
 
 /// Reports how many requests failed, and during which faults. If none failed, reports any that never finished.
-fn describe_errors(results: &Results) -> String {
+pub(super) fn describe_errors(results: &Results) -> String {
     let errors = results.whole.errors;
     let requests = count(results.whole.requests.round());
     if errors == 0.0 && results.whole.unfinished > 0.0 {
@@ -289,27 +270,27 @@ fn describe_errors(results: &Results) -> String {
     )
 }
 
-/// Reports the fault with the lowest cache hit rate, and any faults that saw no traffic or overran their schedule.
-fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
-    let results = &method.mean;
-    let mut sentences = Vec::new();
-
-    let worst_fault = results
+/// Reports the fault with the lowest cache hit rate.
+fn describe_worst_fault(results: &Results) -> Option<String> {
+    let (hit_rate, name) = results
         .faults
         .iter()
         .filter_map(|fault| Some((fault.during.cache_hit_rate?, &fault.name)))
-        .min_by(|(left, _), (right, _)| left.total_cmp(right));
-    if let Some((hit_rate, name)) = worst_fault {
-        let before = match results.before_faults.cache_hit_rate {
-            Some(normal_rate) => format!(" ({} before the faults)", percent(normal_rate)),
-            None => String::new(),
-        };
-        sentences.push(format!(
-            "The fault with the lowest cache hit rate is `{name}`: {}{before}.",
-            percent(hit_rate)
-        ));
-    }
+        .min_by(|(left, _), (right, _)| left.total_cmp(right))?;
 
+    let before = match results.before_faults.cache_hit_rate {
+        Some(normal_rate) => format!(" ({} before the faults)", percent(normal_rate)),
+        None => String::new(),
+    };
+    Some(format!(
+        "The fault with the lowest cache hit rate is `{name}`: {}{before}.",
+        percent(hit_rate)
+    ))
+}
+
+/// Reports any faults that saw no traffic or overran their schedule.
+pub(super) fn describe_fault_timing(results: &Results) -> Vec<String> {
+    let mut sentences = Vec::new();
     for fault in &results.faults {
         if fault.during.requests == 0.0 {
             sentences.push(format!("No request arrived during `{}`.", fault.name));
@@ -328,26 +309,38 @@ fn describe_fault_impact(method: &MethodResults) -> Vec<String> {
 
 /// Builds the results table, with a section for each period and workload. If the fleet has several worker groups, a
 /// second table shows their utilization. With zones, a third shows the spillover.
-pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Table> {
-    let has_faults = !scenario.faults.is_empty();
-    let mut table = Table::with_metrics(has_faults.then_some("in sync"));
+///
+/// If the report `is_about_mesh`, the text omits the periods that the mesh's table already covers.
+pub(super) fn tables(
+    scenario: &Scenario,
+    metrics: &[Metric],
+    methods: &[&MethodResults],
+    is_about_mesh: bool,
+) -> Vec<Table> {
+    let mut table = Table::new("Requests", metrics);
 
-    if has_faults {
-        table.add_section("before the faults", methods, |method| {
-            metrics_row(method, &method.mean.before_faults)
+    if !scenario.faults.is_empty() {
+        let section = table.add_section("before the faults", methods, |method| {
+            metrics_row(metrics, method, &method.mean.before_faults)
         });
+        section.is_html_only = is_about_mesh;
     }
     for (index, fault) in scenario.faults.iter().enumerate() {
-        let from_s = to_file_seconds(fault.during_ms.start);
-        let overrun_s = methods[0].mean.faults[index].overrun_s;
-        let to_s = to_file_seconds(fault.during_ms.end) + overrun_s.round();
-        let heading = format!("{}, {from_s} s to {to_s} s", fault.name);
-        table.add_section(&heading, methods, |method| fault_row(method, index));
+        let heading = scenario::fault_label(scenario, fault);
+        let section = table.add_section(&heading, methods, |method| {
+            metrics_row(metrics, method, &method.mean.faults[index].during)
+        });
+        section.is_html_only = is_about_mesh && fault.affects_mesh && fault.stops.is_empty();
     }
     if methods[0].mean.after_faults.is_some() {
-        table.add_section("after the faults", methods, |method| {
-            metrics_row(method, &method.mean.after_faults.unwrap_or_default())
+        let section = table.add_section("after the faults", methods, |method| {
+            metrics_row(
+                metrics,
+                method,
+                &method.mean.after_faults.unwrap_or_default(),
+            )
         });
+        section.is_html_only = is_about_mesh;
     }
 
     let workloads = &methods[0].mean.workloads;
@@ -355,13 +348,13 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
         for (index, workload) in workloads.iter().enumerate() {
             let heading = format!("workload {}", workload.name);
             table.add_section(&heading, methods, |method| {
-                metrics_row(method, &method.mean.workloads[index].whole)
+                metrics_row(metrics, method, &method.mean.workloads[index].whole)
             });
         }
     }
-    table.add_whole_run("whole run", methods);
+    table.add_whole_run("whole run", metrics, methods);
 
-    let mut groups_table = Table::new([]);
+    let mut groups_table = Table::for_worker_groups();
     groups_table.add_worker_groups("", methods);
 
     [table, groups_table]
@@ -371,38 +364,30 @@ pub(super) fn tables(scenario: &Scenario, methods: &[&MethodResults]) -> Vec<Tab
         .collect()
 }
 
-/// Returns a method's metrics during a fault, followed by the time its gateways needed to get back in sync.
-fn fault_row(method: &MethodResults, fault_index: usize) -> Row {
-    let fault = &method.mean.faults[fault_index];
-
-    let mut row = metrics_row(method, &fault.during);
-    row.push(if method.method.has_mesh() {
-        mesh::convergence(fault.converge_s)
-    } else {
-        "-".to_owned()
-    });
-    row
-}
-
-/// Plots each metric over time, with the faults shaded. The charts show the seed with the first method's lowest
-/// goodput, because averaging across seeds would smooth over a collapse.
-pub(super) fn time_series(scenario: &Scenario, methods: &[&MethodResults]) -> ChartSection {
+/// Plots each metric over time, with the faults shaded. The charts show the first method's worst seed, by goodput and
+/// then by hit rate, because averaging across seeds would smooth over a collapse.
+pub(super) fn time_series(
+    scenario: &Scenario,
+    metrics: &[Metric],
+    methods: &[&MethodResults],
+) -> ChartSection {
     let runs = &methods[0].runs;
     let worst_run = runs
         .iter()
-        .map(|run| run.results.whole.goodput_ratio.unwrap_or_default())
+        .map(|run| &run.results.whole)
+        .map(|period| [period.goodput_ratio, period.cache_hit_rate])
         .enumerate()
-        .min_by(|(_, left), (_, right)| left.total_cmp(right))
+        .min_by(|(_, left), (_, right)| left.partial_cmp(right).unwrap_or(Ordering::Equal))
         .map_or(0, |(index, _)| index);
 
-    let mut heading = format!("Over time, with seed {}", runs[worst_run].seed);
+    let mut heading = format!("Requests over time, with seed {}", runs[worst_run].seed);
     if runs.len() > 1 {
         heading += " (the first method's worst seed)";
     }
 
     let axis = Axis::timeline(scenario);
     let mut charts = Vec::new();
-    for metric in METRICS.iter().chain([&WAITING]) {
+    for metric in metrics.iter().chain([&WAITING]) {
         let lines: Vec<_> = methods
             .iter()
             .map(|method| time_series_line(method, worst_run, metric))
@@ -415,7 +400,7 @@ pub(super) fn time_series(scenario: &Scenario, methods: &[&MethodResults]) -> Ch
             charts.push(Chart::new(metric.title, &axis, &lines, metric.format));
         }
     }
-    ChartSection::new(&heading, charts)
+    ChartSection::over_time(&heading, scenario, charts)
 }
 
 /// Returns a metric's values over time in one run, skipping intervals without a value.
@@ -446,7 +431,7 @@ fn describe_unfinished(method: &MethodResults) -> Option<String> {
     let unfinished = method.mean.whole.unfinished;
     (unfinished > 0.0).then(|| {
         format!(
-            "With {}, {} requests never finished. They count as SLO misses.",
+            "With {}, {} requests never finished.",
             method.method,
             count(unfinished)
         )

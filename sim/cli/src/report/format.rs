@@ -3,6 +3,9 @@
 /// The width at which sentences wrap, in characters.
 const LINE_WIDTH: usize = 100;
 
+/// Stands for an infinite time in a table.
+pub(super) const NEVER: &str = "never";
+
 /// Word-wraps the sentences at [`LINE_WIDTH`], starting each one on a new line.
 pub(super) fn wrap(sentences: &[String]) -> String {
     let mut text = String::new();
@@ -34,6 +37,34 @@ pub(super) fn or_dash(value: Option<f64>, format: fn(f64) -> String) -> String {
     value.map_or_else(|| "-".to_owned(), format)
 }
 
+/// Formats the lowest and the highest value as "A to B", or as "A" if they look the same. Returns `None` without values.
+pub(super) fn range(
+    values: impl Iterator<Item = f64> + Clone,
+    format: fn(f64) -> String,
+) -> Option<String> {
+    let min = format(values.clone().reduce(f64::min)?);
+    let max = format(values.reduce(f64::max)?);
+    Some(if min == max {
+        min
+    } else {
+        format!("{min} to {max}")
+    })
+}
+
+/// Removes trailing zeros from the fraction of a formatted number, so that "1.50 s" becomes "1.5 s".
+pub(super) fn trim_zeros(text: &str) -> String {
+    let is_unit = |character: char| !character.is_ascii_digit() && character != '.';
+    let (number, unit) = text.split_at(text.find(is_unit).unwrap_or(text.len()));
+    if !number.contains('.') {
+        return text.to_owned();
+    }
+    number
+        .trim_end_matches('0')
+        .trim_end_matches('.')
+        .to_owned()
+        + unit
+}
+
 /// Formats a fraction as a percentage with one decimal place.
 pub(super) fn percent(fraction: f64) -> String {
     format!("{:.1}%", fraction * 100.0)
@@ -53,6 +84,9 @@ pub(crate) fn time(seconds: f64) -> String {
 
 /// Like [`time`], but precise enough for the delays within a data center.
 pub(super) fn delay(seconds: f64) -> String {
+    if seconds.is_infinite() {
+        return "infinite".to_owned();
+    }
     if seconds > 0.0 && seconds < 0.009_95 {
         return format!("{:.1} ms", seconds * 1e3);
     }

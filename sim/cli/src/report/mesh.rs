@@ -1,22 +1,196 @@
-//! The sentences and tables that report on the mesh: its propagation delay, its convergence and its traffic.
+//! The part of a report that is about the mesh: its propagation delay, its convergence and its traffic.
+//!
+//! The functions take all sweep points. A run without a sweep is a single point.
 
-use covey_simulator::compare::{MeshPeriod, MethodResults, Results, SETTLING_S_MAX};
-use covey_simulator::scenario::file::{FAULT_RECOVERY_MS, Scenario};
+use covey_simulator::compare::{Comparison, MethodResults, Results, SETTLING_S_MAX};
+use covey_simulator::scenario::file::{FAULT_RECOVERY_MS, Metric, Scenario, to_file_seconds};
 use covey_simulator::world::WireBytes;
 
-use super::format::{byte_rate, count, delay, or_dash, percent, time};
-use super::table::{Row, Table};
+use super::format::{byte_rate, count, delay, or_dash, percent, range, time};
+use super::mesh_table::{self, Window, subject_label, subjects};
+use super::sweep::{SweepPoint, describe_points};
+use super::table::{Column, Table};
+use super::{Report, mesh_charts};
 
-/// A convergence time at the end is mentioned next to those of the faults only if it exceeds this many seconds.
-const NOTABLE_BACKLOG_S: f64 = 2.0;
+/// The report mentions that the bandwidth limited catching up if it did so for this many seconds.
+const NOTABLE_BANDWIDTH_BOUND_S: f64 = 1.0;
+/// The beginnings of the keys whose sweep asks about the mesh.
+const MESH_KEYS: [&str; 3] = ["network", "zone", "gateways"];
 
-/// Says why the mesh did not converge, or returns `None` if it did.
+/// Returns whether a scenario asks about the mesh, through its network, its faults, its expectations or its sweep.
+fn asks_about_mesh(point: &SweepPoint<Comparison>) -> bool {
+    let scenario = &point.scenario;
+    let is_swept = |prefix: &&str| {
+        let mut settings = point.settings.iter();
+        settings.any(|setting| setting.key.starts_with(prefix))
+    };
+    let mut expectations = scenario.expectations.iter();
+
+    scenario.is_protocol_test
+        || scenario.has_network_settings
+        || scenario.faults.iter().any(|fault| fault.affects_mesh)
+        || expectations.any(|expectation| matches!(expectation.metric, Metric::Mesh(_)))
+        || MESH_KEYS.iter().any(is_swept)
+}
+
+fn has_mesh(points: &[SweepPoint<Comparison>]) -> bool {
+    let mut methods = points.iter().flat_map(|point| &point.results.methods);
+    methods.any(|method| method.mean.mesh.is_some())
+}
+
+/// Returns whether the mesh's table comes first in the report.
+pub(super) fn leads(points: &[SweepPoint<Comparison>]) -> bool {
+    has_mesh(points) && points.iter().any(asks_about_mesh)
+}
+
+/// Adds the mesh's problems, tables and charts to a report about requests.
+pub(super) fn add_to(report: &mut Report, points: &[SweepPoint<Comparison>]) {
+    if !has_mesh(points) {
+        let has_network = |point: &SweepPoint<Comparison>| point.scenario.has_network_settings;
+        if points.iter().any(has_network) && !points[0].scenario.is_protocol_test {
+            report.conclusion.push(
+                "There is no mesh to measure. That needs two gateways, and a method such as `covey`.".to_owned(),
+            );
+        }
+        return;
+    }
+
+    report.problems.splice(..0, describe_problems(points));
+    report.conclusion.extend(describe_points(points, |point| {
+        let results = &subjects(&point.results)[0].mean;
+        let mut sentences = describe_losses(results);
+        sentences.extend(describe_late_convergence(&point.scenario, results));
+        sentences
+    }));
+
+    let charts = match points {
+        [only] => mesh_charts::over_time(&only.scenario, subjects(&only.results)[0]),
+        _ => Some(mesh_charts::across_sweep(points)),
+    };
+    let mut traffic = traffic_table(points);
+    if leads(points) {
+        let has_requests = !points.iter().any(|point| point.scenario.is_protocol_test);
+        report.leads_with_table = true;
+        report
+            .tables
+            .insert(0, mesh_table::table(points, has_requests));
+        report.chart_sections.splice(..0, charts);
+        traffic.is_html_only = points.len() > 1 || !points[0].scenario.faults.is_empty();
+    } else {
+        report.tables.push(mesh_table::table(points, false));
+        report.chart_sections.extend(charts);
+        traffic.is_html_only = true;
+    }
+    report.tables.push(traffic);
+}
+
+/// Summarizes the mesh's table for the first method with a mesh. A sweep gives ranges.
+pub(super) fn summarize(points: &[SweepPoint<Comparison>]) -> Vec<String> {
+    let all: Vec<&Results> = points
+        .iter()
+        .map(|point| &subjects(&point.results)[0].mean)
+        .collect();
+    let with_mesh = || all.iter().filter(|results| results.mesh.is_some());
+    let hit_rates = |select: fn(&Results) -> Option<f64>| {
+        range(all.iter().filter_map(|results| select(results)), percent)
+    };
+    let mut sentences = Vec::new();
+
+    if all.iter().all(|results| results.faults.is_empty()) {
+        let p99s = range(
+            with_mesh().filter_map(|results| slowest_p99_s(results)),
+            delay,
+        );
+        sentences.push(match (hit_rates(lowest_hit_rate), p99s) {
+            (Some(hit_rates), Some(p99s)) => format!(
+                "The follow-up hit rate is {hit_rates}, and the p99 propagation delay is {p99s}."
+            ),
+            (None, Some(p99s)) => format!("The p99 propagation delay is {p99s}."),
+            (_, None) => "No update was sent, so the propagation delay is unknown.".to_owned(),
+        });
+        return sentences;
+    }
+
+    // A mesh that never converged is reported as a problem instead.
+    let longest_s: Option<Vec<f64>> = with_mesh()
+        .map(|results| results.converge_s_max())
+        .collect();
+    if let Some(longest_s) = longest_s.and_then(|times_s| times_s.into_iter().reduce(f64::max)) {
+        sentences.push(format!(
+            "The mesh converged within {} after each fault.",
+            time(longest_s)
+        ));
+    }
+
+    if let Some(during) = hit_rates(lowest_hit_rate) {
+        let before = hit_rates(|results| results.before_faults.followup_cache_hit_rate)
+            .map(|before| format!(", and {before} before the faults"))
+            .unwrap_or_default();
+        sentences.push(format!(
+            "The follow-up hit rate is {during} during the worst fault{before}."
+        ));
+    }
+    sentences
+}
+
+/// Returns the follow-up hit rate during the worst fault, or that of the whole run if it has no faults.
+pub(super) fn lowest_hit_rate(results: &Results) -> Option<f64> {
+    if results.faults.is_empty() {
+        return results.whole.followup_cache_hit_rate;
+    }
+
+    let faults = results.faults.iter();
+    faults
+        .filter_map(|fault| fault.during.followup_cache_hit_rate)
+        .reduce(f64::min)
+}
+
+/// Returns the p99 propagation delay during the worst fault, or that of the whole run if it has no faults. The delay is
+/// infinite if too few updates arrived, and `None` if there were none.
+pub(super) fn slowest_p99_s(results: &Results) -> Option<f64> {
+    let mesh = results.mesh.as_ref()?;
+    let periods = if mesh.faults.is_empty() {
+        std::slice::from_ref(&mesh.whole)
+    } else {
+        &mesh.faults
+    };
+
+    periods
+        .iter()
+        .filter(|period| period.deliveries > 0.0)
+        .map(|period| period.propagation_p99_s.unwrap_or(f64::INFINITY))
+        .reduce(f64::max)
+}
+
+/// Says which meshes never converged, and which links were saturated.
+fn describe_problems(points: &[SweepPoint<Comparison>]) -> Vec<String> {
+    let mut problems = describe_points(points, |point| {
+        let methods = point.results.methods.iter();
+        methods
+            .filter_map(|method| describe_divergence(&point.scenario, method))
+            .collect()
+    });
+
+    let saturation = describe_points(points, |point| {
+        let methods = point.results.methods.iter();
+        methods.filter_map(describe_saturation).collect()
+    });
+    if !saturation.is_empty() {
+        problems.extend(saturation);
+        problems.push(
+            "On saturated links, real gateways declare a partition and do about as well as without the mesh, \
+             whereas the simulated mesh does worse."
+                .to_owned(),
+        );
+    }
+    problems
+}
+
+/// Says why the mesh never converged, or returns `None` if it did.
 pub(super) fn describe_divergence(scenario: &Scenario, method: &MethodResults) -> Option<String> {
     let reason = method.mean.mesh.as_ref()?.divergence.as_ref()?;
     if scenario.is_protocol_test {
-        return Some(format!(
-            "The mesh did not converge before the run ended: {reason}."
-        ));
+        return Some(format!("The mesh never converged: {reason}."));
     }
 
     let meshes = method
@@ -29,64 +203,75 @@ pub(super) fn describe_divergence(scenario: &Scenario, method: &MethodResults) -
         seeds = format!(" in {diverged} of {} seeds", method.runs.len());
     }
     Some(format!(
-        "With {}, the mesh did not converge{seeds}: {reason}, even {SETTLING_S_MAX} s after the measurement ended.",
+        "With {}, the mesh never converged{seeds}: {reason}, even {SETTLING_S_MAX} s after the measurement ended.",
         method.method
     ))
 }
 
-/// Describes the convergence times and the propagation delay. Returns nothing for results without a mesh.
-pub(super) fn describe(results: &Results) -> Vec<String> {
-    let Some(mesh) = &results.mesh else {
-        return Vec::new();
-    };
-    let has_faults = !results.faults.is_empty();
-    let mut sentences = Vec::new();
+fn describe_saturation(method: &MethodResults) -> Option<String> {
+    let results = &method.mean;
+    let mut saturated = Window::all(results);
+    saturated.retain(|window| window.is_saturated(results));
 
-    if mesh.has_converged
-        && let Some(final_s) = mesh.converge_s
-    {
-        let after_faults_s = results.faults.iter().filter_map(|fault| fault.converge_s);
-        let longest_s = after_faults_s.fold(0.0, f64::max);
-        if has_faults {
-            sentences.push(format!(
-                "After each fault, the gateways were back in sync within {}.",
-                time(longest_s)
-            ));
-        }
-        if !has_faults || final_s > longest_s.max(NOTABLE_BACKLOG_S) {
-            sentences.push(format!(
-                "At the end, the gateways were in sync within {}.",
-                time(final_s)
-            ));
-        }
-    }
+    let when = match saturated.first()? {
+        Window::Fault(index) => format!(" during `{}`", results.faults[*index].name),
+        Window::BeforeFaults | Window::WholeRun => String::new(),
+    };
+    Some(format!(
+        "With {}, links are saturated{when}: the mesh needs more bandwidth than they have.",
+        method.method
+    ))
+}
+
+/// Reports updates that never arrived, and the time for which the bandwidth limited catching up.
+fn describe_losses(results: &Results) -> Vec<String> {
+    let mut sentences = Vec::new();
+    let Some(mesh) = &results.mesh else {
+        return sentences;
+    };
 
     let whole = &mesh.whole;
-    if whole.deliveries == 0.0 {
-        sentences.push("No update was sent, so the propagation delay is unknown.".to_owned());
-        return sentences;
-    }
-    if whole.undelivered == whole.deliveries {
+    if whole.undelivered > 0.0 && whole.undelivered == whole.deliveries {
         sentences.push("No update reached another gateway.".to_owned());
-        return sentences;
-    }
-
-    let [p50, p99] = percentiles(whole);
-    let mut sentence = format!("The propagation delay is {p50} at p50 and {p99} at p99");
-    if has_faults && mesh.before_faults.deliveries > 0.0 {
-        let [p50, p99] = percentiles(&mesh.before_faults);
-        sentence += &format!(" ({p50} and {p99} before the faults)");
-    }
-    sentences.push(sentence + ".");
-
-    if whole.undelivered > 0.0 {
+    } else if whole.undelivered > 0.0 {
         sentences.push(format!(
             "{} of {} updates to peers never arrived.",
             count(whole.undelivered),
             count(whole.deliveries.round())
         ));
     }
+
+    if mesh.bandwidth_bound_s >= NOTABLE_BANDWIDTH_BOUND_S
+        && !Window::WholeRun.is_saturated(results)
+    {
+        sentences.push(format!(
+            "Catching up filled the links for {}, so more bandwidth would speed it up.",
+            time(mesh.bandwidth_bound_s)
+        ));
+    }
     sentences
+}
+
+/// Warns if the mesh converged only after the measurement, because it catches up faster once the requests stop.
+fn describe_late_convergence(scenario: &Scenario, results: &Results) -> Option<String> {
+    if scenario.is_protocol_test {
+        return None;
+    }
+
+    let end_s = to_file_seconds(scenario.measured_ms.start) + results.measured_s;
+    let mut faults = scenario.faults.iter().zip(&results.faults);
+
+    let (late, _) = faults.find(|(fault, outcome)| {
+        let fault_end_s = scenario.fault_seconds(fault).end + outcome.overrun_s;
+        outcome
+            .converge_s
+            .is_some_and(|converge_s| fault_end_s + converge_s > end_s)
+    })?;
+    Some(format!(
+        "The measurement ended before the mesh had converged after `{}`. Under continued load, that may take longer; \
+         raise `duration` to find out.",
+        late.name
+    ))
 }
 
 /// For each fault that stops gateways, says how soon they were useful again with the first method.
@@ -95,8 +280,7 @@ pub(super) fn describe_restarts(methods: &[&MethodResults]) -> Vec<String> {
     let mut sentences = Vec::new();
 
     for (index, fault) in results.faults.iter().enumerate() {
-        let (Some(converge_s), Some(hit_rate)) = (fault.converge_s, fault.restarted_cache_hit_rate)
-        else {
+        let (Some(_), Some(hit_rate)) = (fault.converge_s, fault.restarted_cache_hit_rate) else {
             continue;
         };
 
@@ -109,104 +293,36 @@ pub(super) fn describe_restarts(methods: &[&MethodResults]) -> Vec<String> {
             references += &format!(", {}: {}", baseline.method, or_dash(hit_rate, percent));
         }
         sentences.push(format!(
-            "After `{}`, the new gateways were in sync within {}. Their cache hit rate in the first {} s was {} ({references}).",
-            fault.name,
-            time(converge_s),
+            "In the first {} s after `{}`, the new gateways had a cache hit rate of {} ({references}).",
             FAULT_RECOVERY_MS / 1_000,
+            fault.name,
             percent(hit_rate)
         ));
     }
     sentences
 }
 
-/// Formats the p50 and p99 of the propagation delay.
-fn percentiles(period: &MeshPeriod) -> [String; 2] {
-    [period.propagation_p50_s, period.propagation_p99_s].map(|percentile_s| match percentile_s {
-        None if period.deliveries > 0.0 => "infinite".to_owned(),
-        _ => or_dash(percentile_s, delay),
-    })
-}
+/// Builds a table that splits each mesh's traffic by kind.
+fn traffic_table(points: &[SweepPoint<Comparison>]) -> Table {
+    let kinds = WireBytes::default().by_kind();
+    let columns = kinds.map(|(kind, _)| Column::new("sent per gateway", kind));
 
-/// Formats a convergence time.
-pub(super) fn convergence(converge_s: Option<f64>) -> String {
-    converge_s.map_or_else(|| "never".to_owned(), time)
-}
+    let mut rows = Vec::new();
+    for point in points {
+        for method in &point.results.methods {
+            let Some(mesh) = &method.mean.mesh else {
+                continue;
+            };
+            let rates = mesh.whole.bytes_per_s_by_kind.by_kind();
 
-/// Returns the methods that had a mesh.
-pub(super) fn with_mesh(methods: &[MethodResults]) -> Vec<&MethodResults> {
-    methods
-        .iter()
-        .filter(|method| method.mean.mesh.is_some())
-        .collect()
-}
-
-/// Creates an empty table for the mesh's results.
-pub(super) fn new_table() -> Table {
-    Table::new([
-        "propagation p50",
-        "propagation p99",
-        "never arrived",
-        "sent per gateway",
-        "in sync",
-    ])
-}
-
-/// Builds a table with a section for each period.
-pub(super) fn periods_table(methods: &[&MethodResults]) -> Table {
-    let mut table = new_table();
-    let faults = &methods[0].mean.faults;
-
-    if !faults.is_empty() {
-        table.add_section("before the faults", methods, before_faults_row);
-    }
-    for (index, fault) in faults.iter().enumerate() {
-        table.add_section(&fault.name, methods, |method| {
-            let mut row = period_row(
-                method,
-                method.mean.mesh.as_ref().map(|mesh| &mesh.faults[index]),
-            );
-            row.push(convergence(method.mean.faults[index].converge_s));
-            row
-        });
-    }
-    table.add_section("whole run", methods, whole_run_row);
-    table
-}
-
-/// Returns a method's results before the first fault.
-pub(super) fn before_faults_row(method: &MethodResults) -> Row {
-    period_row(
-        method,
-        method.mean.mesh.as_ref().map(|mesh| &mesh.before_faults),
-    )
-}
-
-/// Returns a method's results for the whole run, with its longest convergence time.
-pub(super) fn whole_run_row(method: &MethodResults) -> Row {
-    let mut row = period_row(method, method.mean.mesh.as_ref().map(|mesh| &mesh.whole));
-    row.push(convergence(method.mean.converge_s_max()));
-    row
-}
-
-fn period_row(method: &MethodResults, period: Option<&MeshPeriod>) -> Row {
-    let mut row = vec![method.method.to_string()];
-    if let Some(period) = period {
-        row.extend(percentiles(period));
-        row.extend([count(period.undelivered), byte_rate(period.bytes_per_s)]);
-    }
-    row
-}
-
-/// Builds a table that splits each method's traffic by kind.
-pub(super) fn traffic_table(methods: &[&MethodResults]) -> Table {
-    let mut table = Table::new(WireBytes::default().by_kind().map(|(kind, _)| kind));
-    table.add_section("sent per gateway", methods, |method| {
-        let mut row = vec![method.method.to_string()];
-        if let Some(mesh) = &method.mean.mesh {
-            let kinds = mesh.whole.bytes_per_s_by_kind.by_kind();
-            row.extend(kinds.map(|(_, bytes_per_s)| byte_rate(bytes_per_s)));
+            let mut row = vec![subject_label(point, method, true)];
+            row.extend(rates.map(|(_, bytes_per_s)| byte_rate(bytes_per_s)));
+            rows.push(row);
         }
-        row
-    });
+    }
+
+    let mut table = Table::new("Mesh traffic by kind", columns);
+    table.add_rows("", rows);
+    table.note = Some(WireBytes::ESTIMATE_NOTE.to_owned());
     table
 }

@@ -1,20 +1,74 @@
-//! Charts of the mesh in one run: each gateway's lag, the distribution of propagation delays, and the traffic by kind.
+//! Charts of the mesh. One run gets each gateway's lag, the distribution of propagation delays, and the traffic by kind.
+//! A sweep gets the columns of the mesh's table.
 
 use covey_simulator::check::trace::node_name;
-use covey_simulator::compare::{MeshResults, MeshSample, MethodResults};
+use covey_simulator::compare::{
+    Comparison, MeshPeriod, MeshResults, MeshSample, MethodResults, Results,
+};
 use covey_simulator::scenario::file::Scenario;
 use covey_simulator::world::WireBytes;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::format::{byte_rate, delay, percent};
+use super::format::{byte_rate, delay, percent, time};
+use super::mesh::{lowest_hit_rate, slowest_p99_s};
+use super::sweep::{self, SweepPoint};
 
 /// With more gateways than this, their lines are gray and have no names.
-const NAMED_GATEWAYS_MAX: usize = 7;
+const NAMED_GATEWAYS_MAX: usize = 6;
+/// The distribution of delays has a line for this many of the slowest faults.
+const PLOTTED_FAULTS_MAX: usize = 3;
 /// Traffic is averaged over this many samples, which cover whole seconds. Periodic messages would otherwise cause spikes.
 const TRAFFIC_SAMPLES: usize = 4;
 
+/// Plots the results across a sweep. With faults, the hit rate and the delay are those of the worst one.
+pub(super) fn across_sweep(points: &[SweepPoint<Comparison>]) -> ChartSection {
+    let chart = |title: &str, format: fn(f64) -> String, value: fn(&Results) -> Option<f64>| {
+        sweep::chart(title, points, format, |comparison| {
+            let mut values = Vec::new();
+            for results in &comparison.methods {
+                if let Some(y) = value(&results.mean) {
+                    // An infinite value leaves a gap in the line.
+                    let y = if y.is_finite() { y } else { f64::NAN };
+                    values.push((results.method.to_string(), y));
+                }
+            }
+            values
+        })
+    };
+
+    let has_faults = !points[0].results.methods[0].mean.faults.is_empty();
+    let period = if has_faults {
+        ", during the worst fault"
+    } else {
+        ""
+    };
+    let charts = vec![
+        chart(
+            &format!("Follow-up hit rate{period}"),
+            percent,
+            lowest_hit_rate,
+        ),
+        chart(
+            &format!("Propagation delay, p99{period}"),
+            delay,
+            slowest_p99_s,
+        ),
+        chart("Time to converge", time, |results| {
+            results.mesh.as_ref()?;
+            Some(results.converge_s_max().unwrap_or(f64::INFINITY))
+        }),
+        chart("Traffic sent per gateway", byte_rate, |results| {
+            Some(results.mesh.as_ref()?.whole.bytes_per_s)
+        }),
+    ];
+    ChartSection::new(
+        "The mesh across the sweep (infinite times leave gaps)",
+        charts,
+    )
+}
+
 /// Draws a method's run with the slowest convergence. Returns `None` if the method has no mesh.
-pub(super) fn charts(scenario: &Scenario, method: &MethodResults) -> Option<ChartSection> {
+pub(super) fn over_time(scenario: &Scenario, method: &MethodResults) -> Option<ChartSection> {
     let (_, run) = method
         .runs
         .iter()
@@ -22,16 +76,19 @@ pub(super) fn charts(scenario: &Scenario, method: &MethodResults) -> Option<Char
         .max_by(|(left, _), (right, _)| left.total_cmp(right))?;
     let mesh = run.results.mesh.as_ref()?;
 
-    let mut heading = format!("The mesh, with {} and seed {}", method.method, run.seed);
+    let mut heading = format!(
+        "The mesh over time, with {} and seed {}",
+        method.method, run.seed
+    );
     if method.runs.len() > 1 {
         heading += " (the slowest to converge)";
     }
     let charts = vec![
         lag_chart(scenario, &mesh.over_time),
-        distribution_chart(scenario, mesh),
+        distribution_chart(mesh),
         traffic_chart(scenario, &mesh.over_time),
     ];
-    Some(ChartSection::new(&heading, charts))
+    Some(ChartSection::over_time(&heading, scenario, charts))
 }
 
 /// Plots each gateway's lag. A line has a gap while its gateway is stopped.
@@ -76,12 +133,20 @@ fn lag_percentile_s(sample: &MeshSample, percent: usize) -> Option<f64> {
 }
 
 /// Plots the cumulative distribution on a logarithmic axis. A line stays below 100 % if updates never arrived.
-fn distribution_chart(scenario: &Scenario, mesh: &MeshResults) -> Chart {
-    let mut periods = vec![("whole run", &mesh.whole)];
+fn distribution_chart(mesh: &MeshResults) -> Chart {
+    let mut periods = vec![("whole run".to_owned(), &mesh.whole)];
     if !mesh.faults.is_empty() {
-        periods.push(("before the faults", &mesh.before_faults));
-        let names = scenario.faults.iter().map(|fault| fault.name.as_str());
-        periods.extend(names.zip(&mesh.faults));
+        periods.push(("before the faults".to_owned(), &mesh.before_faults));
+    }
+
+    let mut faults: Vec<_> = (1..).zip(&mesh.faults).collect();
+    faults.retain(|(_, period)| period.deliveries > 0.0);
+    let p99_s = |period: &MeshPeriod| period.propagation_p99_s.unwrap_or(f64::INFINITY);
+    faults.sort_by(|(_, left), (_, right)| p99_s(right).total_cmp(&p99_s(left)));
+    faults.truncate(PLOTTED_FAULTS_MAX);
+    faults.sort_by_key(|&(number, _): &(u32, _)| number);
+    for (number, period) in faults {
+        periods.push((format!("fault {number}"), period));
     }
     periods.retain(|(_, period)| period.deliveries > 0.0);
 
@@ -112,10 +177,7 @@ fn distribution_chart(scenario: &Scenario, mesh: &MeshResults) -> Chart {
             arrived = fraction;
         }
         points.push((last - first, arrived));
-        lines.push(Line {
-            name: name.to_owned(),
-            points,
-        });
+        lines.push(Line { name, points });
     }
     Chart::new(
         "Updates that arrived within a delay",
@@ -128,9 +190,9 @@ fn distribution_chart(scenario: &Scenario, mesh: &MeshResults) -> Chart {
 /// Plots what the average gateway sends, in total and by kind.
 fn traffic_chart(scenario: &Scenario, samples: &[MeshSample]) -> Chart {
     let kinds = WireBytes::default().by_kind().map(|(kind, _)| kind);
-    let mut lines: Vec<_> = kinds
+    let mut lines: Vec<_> = ["total"]
         .into_iter()
-        .chain(["total"])
+        .chain(kinds)
         .map(|name| Line {
             name: name.to_owned(),
             points: Vec::new(),
@@ -145,7 +207,7 @@ fn traffic_chart(scenario: &Scenario, samples: &[MeshSample]) -> Chart {
         let by_kind = rates.by_kind().map(|(_, bytes_per_s)| bytes_per_s);
         for (line, bytes_per_s) in lines
             .iter_mut()
-            .zip(by_kind.into_iter().chain([rates.total()]))
+            .zip([rates.total()].into_iter().chain(by_kind))
         {
             line.points
                 .push((earlier.at_s.midpoint(later.at_s), bytes_per_s));

@@ -5,13 +5,13 @@
 
 use covey_router::Slo;
 use covey_simulator::compare::{MethodResults, Unsettled, WorkloadResults};
-use covey_simulator::scenario::file::Scenario;
+use covey_simulator::scenario::file::{FaultWindow, Scenario};
 
 use super::format::{pluralize, rate};
 
 /// Describes the number of gateways and workers, and their traffic.
 pub(super) fn describe_fleet(scenario: &Scenario) -> String {
-    let gateways = pluralize(scenario.plan.nodes, "gateway");
+    let mut gateways = pluralize(scenario.plan.nodes, "gateway");
     let mut workers = pluralize(scenario.plan.workers, "worker");
     if let Some(serving) = &scenario.plan.serving
         && let Some(autoscaler) = serving.autoscaler
@@ -25,13 +25,25 @@ pub(super) fn describe_fleet(scenario: &Scenario) -> String {
     if let Some(serving) = &scenario.plan.serving
         && !serving.zones.is_empty()
     {
-        workers += &format!(" in {}", pluralize(serving.zones.len(), "zone"));
+        let has_zoned_workers = serving.groups.iter().any(|group| group.zone.is_some());
+        let zoned = if has_zoned_workers {
+            &mut workers
+        } else {
+            &mut gateways
+        };
+        *zoned += &format!(" in {}", pluralize(serving.zones.len(), "zone"));
         if serving.ignores_zones {
-            workers += " that the gateways ignore";
+            *zoned += " that the gateways ignore";
         }
     }
 
     format!("{gateways}, {workers}, {}", describe_traffic(scenario))
+}
+
+/// Returns a fault's name and its scheduled time, such as "partition us, 25–55 s".
+pub(super) fn fault_label(scenario: &Scenario, fault: &FaultWindow) -> String {
+    let during_s = scenario.fault_seconds(fault);
+    format!("{}, {}–{} s", fault.name, during_s.start, during_s.end)
 }
 
 /// Lists each workload with its load.
@@ -158,14 +170,21 @@ fn warmup_advice(scenario: &Scenario) -> &'static str {
     }
 }
 
-/// Returns the definitions of goodput, TTFT and TPOT with the scenario's SLO, followed by the scenario's notes.
-pub(super) fn legend(scenario: &Scenario) -> Vec<String> {
-    let definition = format!(
-        "Goodput counts the requests that meet the SLO: {}.",
-        describe_limits(&scenario.slo)
-    );
+/// Returns the scenario's notes. If the report shows goodput, its definition comes first.
+pub(super) fn legend(scenario: &Scenario, shows_goodput: bool) -> Vec<String> {
+    let mut legend = Vec::new();
+    if shows_goodput {
+        let slo = if scenario.has_slo() {
+            "SLO"
+        } else {
+            "default SLO"
+        };
+        legend.push(format!(
+            "Goodput counts the requests that meet the {slo}: {}.",
+            describe_limits(&scenario.slo)
+        ));
+    }
 
-    let mut legend = vec![definition];
     legend.extend_from_slice(&scenario.notes);
     legend
 }

@@ -4,16 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use covey_simulator::compare::{Comparison, Results};
-use covey_simulator::scenario::file::{Scenario, Setting, describe_verdicts};
-use covey_simulator::world::WireBytes;
+use covey_simulator::compare::{Comparison, MethodResults, Period};
+use covey_simulator::scenario::file::{Scenario, Setting};
 
 use super::chart::{Axis, Chart, ChartSection, Line};
-use super::checks::describe_checks;
-use super::format::{byte_rate, delay, or_dash, percent, time};
-use super::table::{METRICS, Metric, Table};
+use super::format::{percent, range, time};
+use super::table::{Metric, Table, metrics_row, request_metrics};
 use super::tasks::{self, LATENCY_METRICS, TASK_METRICS};
-use super::{Report, autoscaling, mesh, scenario};
+use super::{Report, autoscaling, comparison, scenario};
 
 /// One combination of swept values, with its results.
 pub(crate) struct SweepPoint<T> {
@@ -31,148 +29,63 @@ impl<T> SweepPoint<T> {
     }
 }
 
-/// Builds the report for `covey-sim run` with a sweep. `points` must not be empty.
-pub(crate) fn sweep_report(points: &[SweepPoint<Comparison>]) -> Report {
-    let mut report = if points.iter().any(|point| point.scenario.is_protocol_test) {
-        Report::default()
-    } else {
-        requests_report(points)
-    };
-    add_mesh(&mut report, points);
+/// Collects the sentences about each point. A sentence appears once, after the labels of the points to which it applies,
+/// or without labels if it applies to all.
+pub(super) fn describe_points<T>(
+    points: &[SweepPoint<T>],
+    describe: impl Fn(&SweepPoint<T>) -> Vec<String>,
+) -> Vec<String> {
+    let by_point: Vec<_> = points.iter().map(describe).collect();
+    let mut seen = BTreeSet::new();
+    let mut sentences = Vec::new();
 
-    for point in points {
-        let SweepPoint {
-            scenario, results, ..
-        } = point;
-        let divergences = results
-            .methods
-            .iter()
-            .filter_map(|method| mesh::describe_divergence(scenario, method));
-        let sentences =
-            divergences
-                .chain(describe_checks(scenario, results))
-                .chain(describe_verdicts(
-                    &scenario.expectations,
-                    &results.expectations,
-                ));
-        for sentence in sentences {
-            report
-                .conclusion
-                .push(format!("{}: {sentence}", point.label()));
-        }
-    }
-    report
-}
-
-/// Adds a table and charts of the mesh's results, if any point has a mesh.
-fn add_mesh(report: &mut Report, points: &[SweepPoint<Comparison>]) {
-    if points
+    for sentence in by_point
         .iter()
-        .all(|point| mesh::with_mesh(&point.results.methods).is_empty())
+        .flatten()
+        .filter(|sentence| seen.insert(*sentence))
     {
-        return;
-    }
-
-    // A partition dominates the p99 of a whole run, which would hide the effect of the swept key.
-    let has_faults = !points[0].results.methods[0].mean.faults.is_empty();
-
-    let mut table = mesh::new_table();
-    for point in points {
-        let label = point.label();
-        let methods = mesh::with_mesh(&point.results.methods);
-        table.add_section(&label, &methods, mesh::whole_run_row);
-        if has_faults {
-            table.add_section(
-                &format!("{label}, before the faults"),
-                &methods,
-                mesh::before_faults_row,
-            );
+        let labels: Vec<_> = points
+            .iter()
+            .zip(&by_point)
+            .filter(|(_, own_sentences)| own_sentences.contains(sentence))
+            .map(|(point, _)| point.label())
+            .collect();
+        if labels.len() == points.len() {
+            sentences.push(sentence.clone());
+        } else {
+            sentences.push(format!("{}: {sentence}", labels.join(", ")));
         }
     }
-
-    let mut charts = vec![
-        mesh_chart("Propagation delay, median", points, delay, |results| {
-            results.mesh.as_ref()?.whole.propagation_p50_s
-        }),
-        mesh_chart("Propagation delay, p99", points, delay, |results| {
-            results.mesh.as_ref()?.whole.propagation_p99_s
-        }),
-        mesh_chart("Time to converge", points, time, Results::converge_s_max),
-        mesh_chart("Traffic sent per gateway", points, byte_rate, |results| {
-            Some(results.mesh.as_ref()?.whole.bytes_per_s)
-        }),
-    ];
-    if has_faults {
-        let title = "Propagation delay before the faults, p99";
-        charts.push(mesh_chart(title, points, delay, |results| {
-            results.mesh.as_ref()?.before_faults.propagation_p99_s
-        }));
-    }
-    let section = ChartSection::new("The mesh (infinite times have no point)", charts);
-
-    // The mesh comes first if the sweep is about it.
-    let key = &points[0].settings[0].key;
-    let is_about_mesh = ["network", "zone", "gateways", "fault"]
-        .iter()
-        .any(|prefix| key.starts_with(prefix));
-    if is_about_mesh {
-        report.tables.insert(0, table);
-        report.chart_sections.insert(0, section);
-    } else {
-        report.tables.push(table);
-        report.chart_sections.push(section);
-    }
-    report.remarks.push(WireBytes::ESTIMATE_NOTE.to_owned());
+    sentences
 }
 
-/// Plots one result across the sweep, for each method with a mesh.
-fn mesh_chart(
-    title: &str,
+/// Builds the part of a sweep's report that is about requests. If the report leads with the mesh, `mesh_summary` replaces
+/// the sentence about hit rates and latencies. `points` must not be empty.
+pub(super) fn report(
     points: &[SweepPoint<Comparison>],
-    format: fn(f64) -> String,
-    value: fn(&Results) -> Option<f64>,
-) -> Chart {
-    chart(title, points, format, |comparison| {
-        mesh::with_mesh(&comparison.methods)
-            .iter()
-            .map(|results| {
-                (
-                    results.method.to_string(),
-                    value(&results.mean).unwrap_or(f64::NAN),
-                )
-            })
-            .collect()
-    })
-}
+    mesh_summary: Option<Vec<String>>,
+) -> Report {
+    let has_slo = points.iter().any(|point| point.scenario.has_slo());
+    let is_about_mesh = mesh_summary.is_some();
+    let metrics = request_metrics(has_slo);
 
-/// Builds the part of the report that is about requests.
-fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
-    let mut results_table = Table::with_metrics(None);
-    let mut groups_table = Table::new([]);
-    let mut conclusion = vec![describe_slo_outcome(points)];
-    let mut warnings = Vec::new();
+    let mut conclusion = Vec::from_iter(has_slo.then(|| describe_slo_outcome(points)));
+    conclusion.extend(mesh_summary.unwrap_or_else(|| Vec::from_iter(describe_ranges(points))));
+    conclusion.extend(describe_points(points, describe_caveats));
+
+    let mut results_table = Table::new("Requests", metrics);
+    let mut groups_table = Table::for_worker_groups();
     let mut labeled_methods = Vec::new();
-
     for point in points {
         let label = point.label();
         let methods: Vec<_> = point.results.methods.iter().collect();
-        results_table.add_whole_run(&label, &methods);
-        groups_table.add_worker_groups(&format!("{label}: "), &methods);
-
-        let whole_run = methods[0].mean.whole;
-        conclusion.push(format!(
-            "{label}: {} meet the SLO, cache hit rate {}, median TTFT {}.",
-            or_dash(whole_run.goodput_ratio, percent),
-            or_dash(whole_run.cache_hit_rate, percent),
-            or_dash(whole_run.ttft_median_s, time)
-        ));
-
-        for sentence in scenario::steady_state_warnings(&point.scenario, &methods) {
-            warnings.push(format!("{label}: {sentence}"));
+        results_table.add_whole_run(&label, metrics, &methods);
+        if !is_about_mesh {
+            add_faults(&mut results_table, metrics, point);
         }
+        groups_table.add_worker_groups(&format!("{label}: "), &methods);
         labeled_methods.push((label, methods));
     }
-    conclusion.extend(warnings);
 
     let first = &points[0];
     let all_results: Vec<_> = points
@@ -191,16 +104,22 @@ fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
         .iter()
         .map(|point| (point.label(), point.results.methods.as_slice()))
         .collect();
-    let charts = METRICS
+    let charts = metrics
         .iter()
-        .chain(&TASK_METRICS)
-        .chain(&LATENCY_METRICS)
+        .chain(
+            TASK_METRICS
+                .iter()
+                .chain(&LATENCY_METRICS)
+                .filter(|_| !is_about_mesh),
+        )
+        .filter(|metric| has_values(metric, &all_results))
         .map(|metric| metric_chart(metric, points))
         .collect();
 
     Report {
-        warnings: None,
-        summary: None,
+        problems: describe_points(points, |point| {
+            Vec::from_iter(comparison::describe_silence(&point.results.methods[0]))
+        }),
         conclusion,
         setup,
         tables: [results_table, groups_table]
@@ -208,22 +127,77 @@ fn requests_report(points: &[SweepPoint<Comparison>]) -> Report {
             .filter(Table::has_several_value_columns)
             .chain(super::zones::table(&labeled_methods))
             .chain(autoscaling::table(&comparisons))
-            .chain(tasks::tables(&first.scenario, &comparisons))
+            .chain(tasks::tables(&first.scenario, &comparisons, is_about_mesh))
             .collect(),
-        remarks: legend(points),
+        remarks: legend(points, has_slo || autoscaling::has_autoscaler(&comparisons)),
         chart_sections: autoscaling::charts(&first.scenario, &comparisons)
             .into_iter()
             .chain([ChartSection::new("Requests", charts)])
             .collect(),
+        ..Report::default()
+    }
+}
+
+/// Adds a section for each of a point's faults, because the whole run would dilute their effect.
+fn add_faults(table: &mut Table, metrics: &[Metric], point: &SweepPoint<Comparison>) {
+    let methods: Vec<_> = point.results.methods.iter().collect();
+    for (index, fault) in point.scenario.faults.iter().enumerate() {
+        let fault_label = scenario::fault_label(&point.scenario, fault);
+        let heading = format!("{}, during {fault_label}", point.label());
+        table.add_section(&heading, &methods, |method| {
+            metrics_row(metrics, method, &method.mean.faults[index].during)
+        });
+    }
+}
+
+/// Gives the range of the first method's hit rate and latency, or `None` if no request received a response.
+fn describe_ranges(points: &[SweepPoint<Comparison>]) -> Option<String> {
+    let values = |select: fn(&Period) -> Option<f64>| {
+        points
+            .iter()
+            .filter_map(move |point| select(&point.results.methods[0].mean.whole))
+    };
+    Some(format!(
+        "With {}, the cache hit rate is {}, and the mean time to first token (TTFT) is {}.",
+        first_method(points),
+        range(values(|period| period.cache_hit_rate), percent)?,
+        range(values(|period| period.ttft_mean_s), time)?
+    ))
+}
+
+/// Reports a point's failed requests, and the reasons to doubt its results.
+fn describe_caveats(point: &SweepPoint<Comparison>) -> Vec<String> {
+    let methods: Vec<_> = point.results.methods.iter().collect();
+    let results = &methods[0].mean;
+
+    let mut sentences = Vec::new();
+    if results.whole.errors + results.whole.unfinished > 0.0 {
+        sentences.push(comparison::describe_errors(results));
+    }
+    sentences.extend(scenario::steady_state_warnings(&point.scenario, &methods));
+    sentences.extend(comparison::describe_fault_timing(results));
+    sentences
+}
+
+/// Names the first method, which can itself be a swept key.
+fn first_method(points: &[SweepPoint<Comparison>]) -> String {
+    let method = points[0].scenario.methods[0];
+    if points
+        .iter()
+        .all(|point| point.scenario.methods[0] == method)
+    {
+        method.to_string()
+    } else {
+        "the first method".to_owned()
     }
 }
 
 /// Merges the legends of all points, removing duplicate sentences.
-pub(super) fn legend<T>(points: &[SweepPoint<T>]) -> Vec<String> {
+pub(super) fn legend<T>(points: &[SweepPoint<T>], shows_goodput: bool) -> Vec<String> {
     let mut seen = BTreeSet::new();
     points
         .iter()
-        .flat_map(|point| scenario::legend(&point.scenario))
+        .flat_map(|point| scenario::legend(&point.scenario, shows_goodput))
         .filter(|sentence| seen.insert(sentence.clone()))
         .collect()
 }
@@ -243,16 +217,10 @@ fn describe_slo_outcome(points: &[SweepPoint<Comparison>]) -> String {
         passing.join(", ")
     };
 
-    // The routing method can itself be a swept key.
-    let method = points[0].scenario.methods[0];
-    if points
-        .iter()
-        .all(|point| point.scenario.methods[0] == method)
-    {
-        format!("With {method}, the SLO is met for {values}.")
-    } else {
-        format!("The first method meets the SLO for {values}.")
-    }
+    format!(
+        "With {}, the SLO is met for {values}.",
+        first_method(points)
+    )
 }
 
 /// Returns whether the first method meets the SLO for every workload.
@@ -261,6 +229,13 @@ fn meets_slo(point: &SweepPoint<Comparison>) -> bool {
     workloads
         .iter()
         .all(|workload| workload.meets_slo(&point.scenario) == Some(true))
+}
+
+/// Returns whether a metric's chart would show anything but zeros.
+fn has_values(metric: &Metric, all_results: &[&MethodResults]) -> bool {
+    all_results
+        .iter()
+        .any(|results| (metric.value)(&results.mean.whole) > Some(0.0))
 }
 
 /// Plots each method's mean for one metric across the sweep.

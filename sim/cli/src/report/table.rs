@@ -6,10 +6,15 @@
 use covey_simulator::compare::{MethodResults, Period, deviation};
 use serde::Serialize;
 
-use super::format::{count, or_dash, percent, rate, time};
+use super::format::{count, or_dash, percent, rate, time, wrap};
+
+/// The space before each column in a terminal.
+const GAP: &str = "  ";
 
 /// A quantity that appears as a table column or as a chart.
 pub(super) struct Metric {
+    /// The heading that the column shares with its neighbors, if any.
+    pub(super) group: &'static str,
     /// The short name for a column header.
     pub(super) header: &'static str,
     /// The full name for a chart title.
@@ -18,51 +23,87 @@ pub(super) struct Metric {
     pub(super) format: fn(f64) -> String,
 }
 
-/// The columns of a results table, from left to right.
-pub(super) const METRICS: [Metric; 8] = [
+impl From<&Metric> for Column {
+    fn from(metric: &Metric) -> Self {
+        Self::new(metric.group, metric.header)
+    }
+}
+
+/// Returns the columns of a results table, from left to right. Goodput means little unless someone chose the SLO.
+pub(super) fn request_metrics(shows_goodput: bool) -> &'static [Metric] {
+    if shows_goodput {
+        &METRICS
+    } else {
+        &METRICS[1..]
+    }
+}
+
+static METRICS: [Metric; 10] = [
     Metric {
+        group: "",
         header: "goodput",
         title: "Goodput",
         value: |period| period.goodput_ratio,
         format: percent,
     },
     Metric {
+        group: "",
         header: "req/s",
         title: "Throughput, requests/s",
         value: |period| period.throughput_per_s,
         format: rate,
     },
     Metric {
-        header: "hit rate",
+        group: "cache hit rate",
+        header: "all",
         title: "Cache hit rate",
         value: |period| period.cache_hit_rate,
         format: percent,
     },
     Metric {
-        header: "TTFT p50",
+        group: "cache hit rate",
+        header: "follow-up",
+        title: "Cache hit rate of follow-up turns",
+        value: |period| period.followup_cache_hit_rate,
+        format: percent,
+    },
+    Metric {
+        group: "TTFT",
+        header: "mean",
+        title: "Time to first token (TTFT), mean",
+        value: |period| period.ttft_mean_s,
+        format: time,
+    },
+    Metric {
+        group: "TTFT",
+        header: "p50",
         title: "Time to first token (TTFT), median",
         value: |period| period.ttft_median_s,
         format: time,
     },
     Metric {
-        header: "TTFT p99",
+        group: "TTFT",
+        header: "p99",
         title: "Time to first token (TTFT), p99",
         value: |period| period.ttft_p99_s,
         format: time,
     },
     Metric {
-        header: "TPOT p50",
+        group: "TPOT",
+        header: "p50",
         title: "Time per output token (TPOT), median",
         value: |period| period.tpot_median_s,
         format: time,
     },
     Metric {
+        group: "",
         header: "utilization",
         title: "Utilization",
         value: |period| period.utilization,
         format: percent,
     },
     Metric {
+        group: "",
         header: "errors",
         title: "Errors",
         value: |period| Some(period.errors),
@@ -73,144 +114,263 @@ pub(super) const METRICS: [Metric; 8] = [
 /// A label followed by formatted values. A row can be shorter than the header.
 pub(super) type Row = Vec<String>;
 
+/// The header of a value column.
+#[derive(Serialize)]
+pub(super) struct Column {
+    /// The upper line of the header, which neighboring columns can share.
+    group: String,
+    name: String,
+}
+
+impl Column {
+    pub(super) fn new(group: &str, name: &str) -> Self {
+        Self {
+            group: group.to_owned(),
+            name: name.to_owned(),
+        }
+    }
+}
+
+impl From<&str> for Column {
+    fn from(name: &str) -> Self {
+        Self::new("", name)
+    }
+}
+
 /// A table whose rows are grouped under headings.
 #[derive(Serialize)]
 pub(super) struct Table {
-    header: Row,
+    /// Appears only on the HTML page.
+    title: &'static str,
+    columns: Vec<Column>,
+    groups: Vec<ColumnGroup>,
     sections: Vec<Section>,
+    /// An explanation below the table.
+    pub(super) note: Option<String>,
     /// Whether the text report omits the table.
     pub(super) is_html_only: bool,
 }
 
+/// Neighboring columns with the same upper header.
 #[derive(Serialize)]
-struct Section {
+struct ColumnGroup {
+    name: String,
+    columns: usize,
+}
+
+/// Rows under a heading, which can be empty.
+#[derive(Serialize)]
+pub(super) struct Section {
     heading: String,
     rows: Vec<Row>,
+    /// Whether the text report omits the section.
+    pub(super) is_html_only: bool,
 }
 
 impl Table {
     /// Creates an empty table with a label column and the given value columns.
-    pub(super) fn new<'a>(columns: impl IntoIterator<Item = &'a str>) -> Self {
-        Self {
-            header: [""].into_iter().chain(columns).map(str::to_owned).collect(),
+    pub(super) fn new(
+        title: &'static str,
+        columns: impl IntoIterator<Item = impl Into<Column>>,
+    ) -> Self {
+        let mut table = Self {
+            title,
+            columns: Vec::new(),
+            groups: Vec::new(),
             sections: Vec::new(),
+            note: None,
             is_html_only: false,
+        };
+        for column in columns {
+            table.add_column(column.into());
         }
+        table
     }
 
-    /// Creates an empty table with a column for each of the [`METRICS`], and an optional extra column.
-    pub(super) fn with_metrics(extra_column: Option<&str>) -> Self {
-        Self::new(
-            METRICS
-                .iter()
-                .map(|metric| metric.header)
-                .chain(extra_column),
-        )
+    /// Creates an empty table for [`Self::add_worker_groups`].
+    pub(super) fn for_worker_groups() -> Self {
+        Self::new("Worker groups", Vec::<Column>::new())
     }
 
-    /// Adds a section with one row per method.
+    fn add_column(&mut self, column: Column) {
+        match self.groups.last_mut() {
+            Some(group) if group.name == column.group => group.columns += 1,
+            _ => self.groups.push(ColumnGroup {
+                name: column.group.clone(),
+                columns: 1,
+            }),
+        }
+        self.columns.push(column);
+    }
+
+    /// Adds a section, and returns it.
+    pub(super) fn add_rows(&mut self, heading: &str, rows: Vec<Row>) -> &mut Section {
+        let index = self.sections.len();
+        self.sections.push(Section {
+            heading: heading.to_owned(),
+            rows,
+            is_html_only: false,
+        });
+        &mut self.sections[index]
+    }
+
+    /// Adds a section with one row per method, and returns it.
     pub(super) fn add_section(
         &mut self,
         heading: &str,
         methods: &[&MethodResults],
         to_row: impl Fn(&MethodResults) -> Row,
-    ) {
-        self.sections.push(Section {
-            heading: heading.to_owned(),
-            rows: methods.iter().copied().map(to_row).collect(),
-        });
+    ) -> &mut Section {
+        self.add_rows(heading, methods.iter().copied().map(to_row).collect())
     }
 
     /// Adds a section with each method's means for the whole run. With several seeds, a second row shows the standard
     /// deviations.
-    pub(super) fn add_whole_run(&mut self, heading: &str, methods: &[&MethodResults]) {
+    pub(super) fn add_whole_run(
+        &mut self,
+        heading: &str,
+        metrics: &[Metric],
+        methods: &[&MethodResults],
+    ) {
         let mut rows = Vec::new();
         for method in methods {
-            rows.push(metrics_row(method, &method.mean.whole));
+            rows.push(metrics_row(metrics, method, &method.mean.whole));
             if method.runs.len() > 1 {
-                rows.push(deviation_row(method));
+                rows.push(deviation_row(metrics, method));
             }
         }
-
-        self.sections.push(Section {
-            heading: heading.to_owned(),
-            rows,
-        });
+        self.add_rows(heading, rows);
     }
 
     /// Adds a section with the size and utilization of each worker group, creating a column for each new group.
     pub(super) fn add_worker_groups(&mut self, heading_prefix: &str, methods: &[&MethodResults]) {
         for group in &methods[0].mean.groups {
-            if !self.header.contains(&group.name) {
-                self.header.push(group.name.clone());
+            if self.columns.iter().all(|column| column.name != group.name) {
+                self.add_column(group.name.as_str().into());
             }
         }
 
-        let group_names = &self.header[1..];
-        self.sections.push(Section {
-            heading: format!("{heading_prefix}workers and their utilization"),
-            rows: methods
-                .iter()
-                .map(|method| groups_row(method, group_names))
-                .collect(),
-        });
+        let rows = methods
+            .iter()
+            .map(|method| groups_row(method, &self.columns))
+            .collect();
+        self.add_rows(
+            &format!("{heading_prefix}workers and their utilization"),
+            rows,
+        );
     }
 
     /// Returns whether the table is worth showing. A table with a single worker group would only repeat the totals.
     pub(super) const fn has_several_value_columns(&self) -> bool {
-        self.header.len() > 2
+        self.columns.len() > 1
     }
 
     /// Renders the table with aligned columns, for a terminal.
     pub(super) fn to_text(&self) -> String {
-        let mut text = self.format_row(&self.header);
-        for section in &self.sections {
-            text += &section.heading;
+        let mut header = vec![String::new()];
+        header.extend(self.columns.iter().map(|column| column.name.clone()));
+        let widths = self.column_widths(&header);
+
+        let mut text = self.format_groups(&widths) + &format_row(&header, &widths);
+        for section in self.text_sections() {
+            if !section.heading.is_empty() {
+                text += &section.heading;
+                text.push('\n');
+            }
+            text.extend(section.rows.iter().map(|row| format_row(row, &widths)));
+        }
+
+        if let Some(note) = &self.note {
             text.push('\n');
-            text.extend(section.rows.iter().map(|row| self.format_row(row)));
+            text += &wrap(std::slice::from_ref(note));
         }
         text
     }
 
-    /// Renders one line, with the label aligned left and the values aligned right.
-    fn format_row(&self, row: &[String]) -> String {
-        let mut line = String::new();
-        for (column, cell) in row.iter().enumerate() {
-            let width = self.column_width(column);
-            if column == 0 {
-                line += &format!("  {cell:<width$}");
-            } else {
-                line += &format!("  {cell:>width$}");
-            }
-        }
-        format!("{}\n", line.trim_end())
+    fn text_sections(&self) -> impl Iterator<Item = &Section> {
+        self.sections.iter().filter(|section| !section.is_html_only)
     }
 
-    /// Returns the length of a column's longest cell, in characters.
-    fn column_width(&self, column: usize) -> usize {
-        let rows = self.sections.iter().flat_map(|section| &section.rows);
-        rows.chain([&self.header])
-            .filter_map(|row| row.get(column))
-            .map(|cell| cell.chars().count())
-            .max()
-            .unwrap_or(0)
+    /// Returns the width of the label column and of each value column, in characters.
+    fn column_widths(&self, header: &Row) -> Vec<usize> {
+        let mut widths = vec![0; header.len()];
+        let rows = self.text_sections().flat_map(|section| &section.rows);
+        for row in rows.chain([header]) {
+            for (width, cell) in widths.iter_mut().zip(row) {
+                *width = cell.chars().count().max(*width);
+            }
+        }
+
+        // A group's first column grows until the group's name fits.
+        let mut first = 1;
+        for group in &self.groups {
+            let available = joint_width(&widths[first..first + group.columns]);
+            widths[first] += group.format(0).chars().count().saturating_sub(available);
+            first += group.columns;
+        }
+        widths
+    }
+
+    /// Renders the upper line of the header, or nothing if no column has a group.
+    fn format_groups(&self, widths: &[usize]) -> String {
+        let mut line = " ".repeat(GAP.len() + widths[0]);
+        let mut first = 1;
+        for group in &self.groups {
+            line += GAP;
+            line += &group.format(joint_width(&widths[first..first + group.columns]));
+            first += group.columns;
+        }
+
+        match line.trim_end() {
+            "" => String::new(),
+            line => format!("{line}\n"),
+        }
     }
 }
 
-/// Returns a row with a method's name and its [`METRICS`] for one period.
-pub(super) fn metrics_row(method: &MethodResults, period: &Period) -> Row {
+impl ColumnGroup {
+    /// Pads the name to at least `width` characters. Dashes show the extent of a group with several columns.
+    fn format(&self, width: usize) -> String {
+        if self.columns == 1 || self.name.is_empty() {
+            return format!("{:>width$}", self.name);
+        }
+        let name = format!("- {} -", self.name);
+        format!("{name:-^width$}")
+    }
+}
+
+/// Returns the width of neighboring columns, including the gaps between them.
+fn joint_width(widths: &[usize]) -> usize {
+    widths.iter().sum::<usize>() + GAP.len() * (widths.len() - 1)
+}
+
+/// Renders one line, with the label aligned left and the values aligned right.
+fn format_row(row: &[String], widths: &[usize]) -> String {
+    let mut line = String::new();
+    for (column, (cell, &width)) in row.iter().zip(widths).enumerate() {
+        if column == 0 {
+            line += &format!("{GAP}{cell:<width$}");
+        } else {
+            line += &format!("{GAP}{cell:>width$}");
+        }
+    }
+    format!("{}\n", line.trim_end())
+}
+
+/// Returns a row with a method's name and its metrics for one period.
+pub(super) fn metrics_row(metrics: &[Metric], method: &MethodResults, period: &Period) -> Row {
     let mut row = vec![method.method.to_string()];
-    for metric in &METRICS {
+    for metric in metrics {
         row.push(or_dash((metric.value)(period), metric.format));
     }
     row
 }
 
 /// Returns an unlabeled row with each metric's standard deviation across seeds.
-fn deviation_row(method: &MethodResults) -> Row {
+fn deviation_row(metrics: &[Metric], method: &MethodResults) -> Row {
     let mut row = vec![String::new()];
 
-    for metric in &METRICS {
+    for metric in metrics {
         let values: Vec<_> = method
             .runs
             .iter()
@@ -225,11 +385,15 @@ fn deviation_row(method: &MethodResults) -> Row {
 }
 
 /// Returns a row with each group's worker count and utilization, such as "8 at 72.5%".
-fn groups_row(method: &MethodResults, group_names: &[String]) -> Row {
+fn groups_row(method: &MethodResults, columns: &[Column]) -> Row {
     let mut row = vec![method.method.to_string()];
 
-    for name in group_names {
-        let group = method.mean.groups.iter().find(|group| group.name == *name);
+    for column in columns {
+        let group = method
+            .mean
+            .groups
+            .iter()
+            .find(|group| group.name == column.name);
         row.push(match group {
             Some(group) => format!(
                 "{} at {}",

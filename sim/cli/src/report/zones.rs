@@ -22,7 +22,7 @@ pub(super) fn table(comparisons: &[(String, Vec<&MethodResults>)]) -> Option<Tab
 
     let workloads = first.mean.workloads.iter();
     let names = workloads.map(|workload| workload.name.as_str());
-    let mut table = Table::new(["all workloads"].into_iter().chain(names));
+    let mut table = Table::new("Spillover", ["all workloads"].into_iter().chain(names));
     for (label, methods) in comparisons {
         let heading = format!("{label}: served outside the client's zone");
         table.add_section(&heading, methods, row);

@@ -85,9 +85,9 @@ fn links_that_are_too_slow_are_reported_on_the_timeline_of_the_file() {
     let (code, report) = run(text, &[]);
     assert_eq!(code, Some(1), "{report}");
     for part in [
-        "did not converge",
+        "never converged",
         "No update reached",
-        "0 s to 10 s",
+        "0–10 s",
         "VIOLATION I10",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
@@ -102,16 +102,186 @@ fn the_report_starts_with_a_conclusion_fits_a_screen_and_repeats_exactly() {
     let text = format!("{FLEET}expect = {{ cache_hit_rate = '>= 10%', errors = '== 0' }}");
     let (code, report) = run(&text, &[]);
     assert_eq!(code, Some(1), "{report}");
-    assert!(report.starts_with("With covey, "), "{report}");
+    assert!(
+        report.starts_with("MISSED: errors == 0, but the result was"),
+        "{report}"
+    );
     for part in [
         "failed, all in `kill w0..2`",
-        "MISSED: errors == 0, but the result was",
         "are met: cache_hit_rate >= 10%",
     ] {
         assert!(report.contains(part), "{part}\n{report}");
     }
     assert!(report.lines().count() <= 40 && report.lines().all(|line| line.chars().count() <= 100));
     assert_eq!(run(&text, &[]), (code, report));
+}
+
+/// A small fleet without faults, network settings or an SLO.
+const CALM: &str = "gateways = 3\nworkers = 3\nseeds = 1\nwarmup = '2s'\nduration = '20s'
+    workload = { kind = 'agents', sessions = '3/s', session_ids = false }\n";
+
+/// Returns the rows and headings of the table below a report's headline.
+fn first_table(report: &str) -> Vec<&str> {
+    let table = report.split("\n\n").nth(1).unwrap();
+    assert!(table.contains("propagation"), "{report}");
+    table.lines().skip(2).map(str::trim).collect()
+}
+
+#[test]
+fn a_network_sweep_leads_with_a_row_per_value_and_claims_no_slo() {
+    let text = format!("{CALM}compare = ['covey']\nnetwork.delay = '40ms'");
+    let sweep = "--set=network.loss=0%,5%";
+    let (_, report) = run(&text, &[sweep]);
+    let json: Value = serde_json::from_str(&run(&text, &[sweep, "--json"]).1).unwrap();
+
+    assert!(
+        !report.contains("SLO") && !report.contains("goodput"),
+        "{report}"
+    );
+    let rows = first_table(&report);
+    assert_eq!(rows.len(), 2, "{report}");
+    for (row, point) in rows.iter().zip(json["sweep"].as_array().unwrap()) {
+        let results = &point["methods"][0]["mean"];
+        let hit_rate = results["whole"]["followup_cache_hit_rate"]
+            .as_f64()
+            .unwrap();
+        let p99_s = results["mesh"]["propagation_p99_s"].as_f64().unwrap();
+
+        assert!(
+            row.contains(&format!(" {:.1}% ", 100.0 * hit_rate)),
+            "{report}"
+        );
+        assert!(
+            row.contains(&format!(" {:.0} ms ", 1e3 * p99_s)),
+            "{report}"
+        );
+    }
+
+    let (_, report) = run(&format!("{text}\nslo.ttft = '5s'"), &[sweep]);
+    assert!(report.starts_with("With covey, the SLO is met"), "{report}");
+}
+
+#[test]
+fn a_sweep_over_a_fault_shows_each_window_of_that_fault() {
+    for (fault, name) in [
+        ("partition = 'gw-0'", "partition gw-0"),
+        ("slow = 'w0'", "slow w0"),
+    ] {
+        let text = format!("{CALM}compare = ['covey']\nfault = [{{ {fault}, at = '5s' }}]");
+        let (_, report) = run(&text, &["--set=fault.0.for=2s,8s"]);
+
+        for window in ["5–7 s", "5–13 s"] {
+            assert!(report.contains(&format!("{name}, {window}")), "{report}");
+        }
+    }
+}
+
+#[test]
+fn only_saturated_links_are_called_saturated() {
+    let text = format!("{CALM}compare = ['covey']");
+    let (_, report) = run(&text, &["--set=network.bandwidth=40kbit/s,10Mbit/s"]);
+
+    let headline = "network.bandwidth=40kbit/s: With covey, links are saturated";
+    assert!(report.starts_with(headline), "{report}");
+    assert!(
+        report.contains("real gateways declare a partition"),
+        "{report}"
+    );
+    let rows = first_table(&report);
+    assert!(
+        rows[0].ends_with("saturated") && rows[1].ends_with("ok"),
+        "{report}"
+    );
+
+    // Retransmissions also delay updates, but more bandwidth would not help.
+    let lossy = "network = { delay = '200ms', loss = '20%', bandwidth = '10Mbit/s' }";
+    let (_, report) = run(&format!("{text}\n{lossy}"), &[]);
+    assert!(!report.contains("saturated"), "{report}");
+}
+
+#[test]
+fn convergence_without_load_is_pointed_out() {
+    for (length, is_late) in [("8s", false), ("15s", true)] {
+        let fault = format!("fault = [{{ partition = 'gw-0', at = '5s', for = '{length}' }}]");
+        let (_, report) = run(&format!("{CALM}compare = ['covey']\n{fault}"), &[]);
+        assert_eq!(
+            report.contains("The measurement ended before"),
+            is_late,
+            "{report}"
+        );
+    }
+}
+
+#[test]
+fn updates_that_never_arrive_do_not_improve_the_propagation_delay() {
+    let far_zone = "zone = [{ name = 'a', gateways = 2 }, { name = 'b', gateways = 1 }]
+        network.link = [{ delay = '20s' }]\ncompare = ['covey', 'covey-events']";
+    let (_, report) = run(&format!("{CALM}{far_zone}"), &[]);
+
+    assert!(
+        report.starts_with("With covey, the mesh never converged"),
+        "{report}"
+    );
+    for row in first_table(&report) {
+        // The p50, the p99 and the time to converge.
+        assert_eq!(row.matches("never").count(), 3, "{report}");
+    }
+}
+
+#[test]
+fn a_comparison_of_methods_leads_with_hit_rate_and_mean_ttft() {
+    let folder = tempfile::tempdir().unwrap();
+    let page = folder.path().join("r.html");
+    let text = format!("{CALM}compare = ['covey', 'hash']");
+    let (_, report) = run(&text, &[&format!("--report={}", page.display())]);
+    let json: Value = serde_json::from_str(&run(&text, &["--json"]).1).unwrap();
+
+    assert!(
+        report.starts_with("With covey, the cache hit rate is"),
+        "{report}"
+    );
+    assert!(!report.contains("SLO"), "{report}");
+    for method in json["methods"].as_array().unwrap() {
+        let label = format!("  {} ", method["method"].as_str().unwrap());
+        let row = report
+            .lines()
+            .find(|line| line.starts_with(&label))
+            .unwrap();
+        let value = |field: &str| method["mean"]["whole"][field].as_f64().unwrap();
+
+        assert!(
+            row.contains(&format!(" {:.1}% ", 100.0 * value("cache_hit_rate"))),
+            "{report}"
+        );
+        assert!(
+            row.contains(&format!(" {:.0} ms ", 1e3 * value("ttft_mean_s"))),
+            "{report}"
+        );
+    }
+
+    let page = std::fs::read_to_string(page).unwrap();
+    assert!(report.contains("`warmup`") && page.contains("<code>warmup</code>"));
+    assert!(!page.contains('`'));
+}
+
+#[tokio::test]
+async fn the_playback_keeps_zones_that_have_only_gateways() {
+    let folder = tempfile::tempdir().unwrap();
+    let zones = "zone = [{ name = 'eu', gateways = 2 }, { name = 'us', gateways = 1 }]";
+    std::fs::write(
+        folder.path().join("f.toml"),
+        format!("{CALM}{zones}\ncompare = ['covey']"),
+    )
+    .unwrap();
+
+    let recording = recording_of(folder.path(), &["run", "f.toml", "--watch"]).await;
+    let last: MeshSnapshot = serde_json::from_str(recording.lines().last().unwrap()).unwrap();
+    let zones: Vec<_> = last
+        .gateways
+        .iter()
+        .map(|gateway| gateway.zone.as_deref())
+        .collect();
+    assert_eq!(zones, [Some("eu"), Some("eu"), Some("us")]);
 }
 
 #[test]
@@ -230,7 +400,7 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
     );
     for part in [
         "workers=1: With covey, there is no steady state: the queue grows by",
-        "TPOT p50",
+        "TPOT",
         "utilization",
         "±",
     ] {
@@ -243,7 +413,7 @@ fn sweeps_and_plans_give_their_answer_first_and_write_equal_pages() {
             && text.contains("\nWith a stick table, you need 2 workers."),
         "{text}"
     );
-    assert!(page.contains("surge × 1.1\n</text>"));
+    assert!(page.contains("<b>1</b> surge × 1.1, "));
 }
 
 /// Plans a small fleet. Returns the text without line breaks, the JSON document and the HTML page.
@@ -300,8 +470,11 @@ fn plan_gives_the_same_range_in_every_format_and_has_a_tick_at_the_answer() {
     assert!(text.starts_with(&answer), "{text}");
 
     let (above_chart, rest) = page.split_once("<svg").unwrap();
-    let (chart, _) = rest.split_once("</svg>").unwrap();
-    let ticks: Vec<f64> = chart.lines().filter_map(|line| line.parse().ok()).collect();
+    let (chart, _) = rest.split_once("</figure>").unwrap();
+    let labels = chart.split("<span class=\"x\"").skip(1);
+    let ticks: Vec<f64> = labels
+        .map(|label| label.split(['>', '<']).nth(1).unwrap().parse().unwrap())
+        .collect();
     assert!(ticks.iter().all(|tick| tick.fract() == 0.0), "{ticks:?}");
     for size in [fewest, workers, most] {
         assert!(above_chart.contains(&hardware(size)), "{above_chart}");

@@ -57,7 +57,6 @@ fn chart(
         Goal::Load => 100.0 * trial.value,
         Goal::Workers(_) => trial.value,
     };
-    axis.has_integer_ticks = true;
     axis.target = Some(target);
 
     let mut lines = Vec::new();

@@ -14,7 +14,7 @@ use covey_simulator::scenario::file::Scenario;
 use super::chart::ChartSection;
 use super::format::{count, percent, pluralize};
 use super::sweep::{self, SweepPoint};
-use super::table::Table;
+use super::table::{Table, request_metrics};
 use super::{Report, comparison, scenario};
 
 pub(super) use summary::Summary;
@@ -43,7 +43,7 @@ pub(crate) fn sizing_report(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) 
             scenario::describe_measurement(initial, &all_results)
         ),
     ];
-    report.remarks.extend(sweep::legend(points));
+    report.remarks.extend(sweep::legend(points, true));
     report.warnings = Some(warnings(points, goal));
     report
 }
@@ -108,14 +108,14 @@ fn detailed_report(sizings: &[Sizing], goal: Goal<'_>) -> Report {
     Report {
         summary: Some(Summary::new(sizings, goal)),
         conclusion,
-        tables: comparison::tables(first_scenario, &methods),
+        tables: comparison::tables(first_scenario, request_metrics(true), &methods, false),
         remarks,
         chart_sections: vec![
             ChartSection::new(
                 "Requests within the latency target",
                 charts::search_charts(sizings, goal),
             ),
-            comparison::time_series(first_scenario, &methods),
+            comparison::time_series(first_scenario, request_metrics(true), &methods),
         ],
         ..Report::default()
     }
@@ -126,8 +126,9 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
     let mut report = Report::default();
     report.conclusion.extend(describe_best_point(points, goal));
 
-    let mut results_table = Table::with_metrics(None);
-    let mut groups_table = Table::new([]);
+    let metrics = request_metrics(true);
+    let mut results_table = Table::new("Requests", metrics);
+    let mut groups_table = Table::for_worker_groups();
     let mut labeled_methods = Vec::new();
     for point in points {
         let label = point.label();
@@ -141,7 +142,7 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
         for warning in scenario::steady_state_warnings(&point.scenario, &methods) {
             report.remarks.push(format!("{label}: {warning}"));
         }
-        results_table.add_whole_run(&label, &methods);
+        results_table.add_whole_run(&label, metrics, &methods);
         groups_table.add_worker_groups(&format!("{label}: "), &methods);
         labeled_methods.push((label, methods));
     }
