@@ -355,7 +355,7 @@ mod tests {
         let chart = chart(&axis);
         assert_eq!(chart.bands.len(), 4);
         assert_eq!(texts(&chart.band_labels), ["1", "4"]);
-        assert_eq!(chart.y_labels.last().unwrap().text, "100%");
+        assert_eq!(texts(&chart.y_labels).last(), Some(&"100%"));
     }
 
     #[test]

@@ -245,7 +245,7 @@ fn describe_losses(results: &Results) -> Vec<String> {
         && !Window::WholeRun.is_saturated(results)
     {
         sentences.push(format!(
-            "Catching up filled the links for {}, so more bandwidth would speed it up.",
+            "Catching up filled the links for a total of {}, so more bandwidth would speed it up.",
             time(mesh.bandwidth_bound_s)
         ));
     }
