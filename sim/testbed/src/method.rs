@@ -35,7 +35,7 @@ pub enum Method {
     StickTable,
     /// One vllm-router with its cache-aware policy
     VllmRouter,
-    /// Several vllm-router instances that hash a session header
+    /// One vllm-router that pins each session to the least-loaded engine
     VllmSessions,
     /// Several vllm-router instances with calibrated admission control. Each session is pinned to one instance
     VllmAdmission,
@@ -113,7 +113,7 @@ impl Method {
 
     /// Returns whether one gateway receives all requests.
     pub(crate) const fn is_single_instance(self) -> bool {
-        self.is_sglang() || matches!(self, Self::One | Self::VllmRouter)
+        self.is_sglang() || matches!(self, Self::One | Self::VllmRouter | Self::VllmSessions)
     }
 
     /// Returns how clients select their target.
@@ -227,7 +227,9 @@ impl Method {
             "launch --log-level=warn --policy=cache_aware"
         } else if self == Self::SglangSessions {
             "launch --log-level=warn --policy=manual --assignment-mode=min_load"
-        } else if matches!(self, Self::VllmSessions | Self::VllmAdmission) {
+        } else if self == Self::VllmSessions {
+            "--log-level=warning --policy=least_load --session-affinity=hard"
+        } else if self == Self::VllmAdmission {
             "--log-level=warning --policy=consistent_hash"
         } else {
             "--log-level=warning --policy=cache_aware"
