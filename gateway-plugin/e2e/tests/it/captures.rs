@@ -169,6 +169,7 @@ fn groups_with_different_kinds_and_block_sizes_are_exact() {
         "full16_window16_dense",
         "full16_mamba64",
         "full32_window32_mamba32",
+        "full32_window32_mamba32_vllm_0.36",
         "full16_chunked16",
     ] {
         let (report, differences) = stream(layout);

@@ -88,6 +88,7 @@ fn hits_in_host_memory_are_exact() {
         "full32_window32_host",
         "full32_window32_host_self",
         "full32_mamba32_host",
+        "full32_mamba32_host_vllm_0.36",
     ] {
         let (report, differences) = stream(layout);
         assert!(
