@@ -3,7 +3,7 @@
 Only the memory copies need a GPU, so this module skips them. Scheduling, eviction, KV events and cached token counts
 still come from vLLM. Text generated after a load from host memory is meaningless.
 
-https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/kv_offload/cpu/spec.py
+https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/v1/kv_offload/cpu/spec.py
 """
 
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
@@ -16,12 +16,12 @@ class InstantTransfers(OffloadingWorker):
     def __init__(self):
         self.job_ids = []
 
-    def submit_store(self, job_id, src_spec, dst_spec):
+    def submit_store(self, job_id, source, destination):
         self.job_ids.append(job_id)
         return True
 
-    def submit_load(self, job_id, src_spec, dst_spec):
-        return self.submit_store(job_id, src_spec, dst_spec)
+    def submit_load(self, job_id, source, destination, expedited=False):
+        return self.submit_store(job_id, source, destination)
 
     def get_finished(self):
         results = [TransferResult(job_id, True) for job_id in self.job_ids]
@@ -30,6 +30,8 @@ class InstantTransfers(OffloadingWorker):
 
     def wait(self, job_ids):
         """No transfer is ever in progress."""
+
+    make_compute_wait = wait
 
 
 class HostTier(CPUOffloadingSpec):
