@@ -381,7 +381,7 @@ pub(super) struct EngineKeys {
     pub(super) cache_tokens: u64,
     /// Tokens per KV cache block, the same for all worker groups. Token IDs and KV events are replicated in blocks of
     /// this size, so [larger blocks](simulator.md#block-size) simulate faster but understate mesh traffic and memory.
-    /// Default: 16, as in vLLM, if a workload sends token IDs or `compare` lists `covey-events`. Otherwise 64, or a
+    /// Default: 16, as in vLLM 0.32, if a workload sends token IDs or `compare` lists `covey-events`. Otherwise 64, or a
     /// trace's own block size.
     pub(super) block_tokens: Option<u32>,
     /// Prefill rate at the start of a prompt. Default: `20_000`.
