@@ -8,7 +8,18 @@ pub enum EngineDialect {
     #[default]
     #[strum(to_string = "vLLM")]
     Vllm,
-    /// SGLang.
+    /// SGLang 1.0 and later.
     #[strum(to_string = "SGLang")]
     Sglang,
+    /// SGLang before 1.0, which renders tools and earlier reasoning differently.
+    #[strum(to_string = "SGLang 0.x")]
+    LegacySglang,
+}
+
+impl EngineDialect {
+    /// Returns whether the engine is any version of SGLang.
+    #[must_use]
+    pub const fn is_sglang(self) -> bool {
+        matches!(self, Self::Sglang | Self::LegacySglang)
+    }
 }

@@ -254,7 +254,7 @@ fn admission_advice(engine: &'static EngineKind, report: &Report) -> Option<Stri
         missing.push("prefix cache counters");
     }
 
-    let remedy = if *engine == VLLM || *engine == SGLANG {
+    let remedy = if *engine == VLLM || engine.is_version_of(&SGLANG) {
         format!(
             "if this lasts after the worker has served a request, {}, and check that no proxy filters /metrics",
             engine.advice.metrics

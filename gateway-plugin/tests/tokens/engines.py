@@ -65,7 +65,7 @@ async def vllm(directory):
     """Returns a function that tokenizes a request like vLLM with --enable-auto-tool-choice --tool-call-parser."""
     from vllm.config import ModelConfig, VllmConfig
     from vllm.entrypoints.anthropic.protocol import AnthropicMessagesRequest
-    from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
+    from vllm.entrypoints.anthropic.serving import AnthropicServingMessages, DisabledThinkingEffortResolver
     from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
     from vllm.entrypoints.openai.completion.protocol import CompletionRequest
     from vllm.entrypoints.openai.responses.protocol import ResponsesRequest
@@ -77,8 +77,6 @@ async def vllm(directory):
         config,
         renderer_from_config(VllmConfig(model_config=config)),
         request_logger=None,
-        chat_template=None,
-        chat_template_content_format="auto",
         enable_auto_tools=True,
         tool_parser="pythonic",
     )
@@ -87,7 +85,7 @@ async def vllm(directory):
     anthropic.model_config = config
     options = {
         "merge_inline_system": anthropic._should_merge_inline_system(renderer),
-        "disabled_thinking_effort": await anthropic._probe_disabled_thinking_effort(),
+        "disabled_thinking_effort": await DisabledThinkingEffortResolver(renderer)._probe(),
     }
 
     async def token_ids(api, body):
@@ -114,10 +112,10 @@ async def sglang(directory):
     from sglang.srt.entrypoints.openai.protocol import ChatCompletionRequest, CompletionRequest, ResponsesRequest
     from sglang.srt.entrypoints.openai.serving_completions import OpenAIServingCompletion
     from sglang.srt.entrypoints.openai.serving_responses import OpenAIServingResponses
+    from sglang.srt.hf_transformers.tokenizer import get_tokenizer
     from sglang.srt.parser.template_manager import TemplateManager
     from sglang.srt.runtime_context import publish
     from sglang.srt.server_args import ServerArgs
-    from sglang.srt.utils.hf_transformers_utils import get_tokenizer
 
     arguments = ServerArgs(model_path=directory, device="cpu", attention_backend="torch_native")
     publish(arguments, role="tokenizer")

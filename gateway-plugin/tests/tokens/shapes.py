@@ -105,6 +105,8 @@ def chat():
             "chat_template_kwargs": {"enable_thinking": False, "reasoning_effort": "high"},
         },
     )
+    yield "thinking off", {"messages": HI, "thinking": {"type": "disabled"}, "reasoning_effort": "high"}
+    yield "thinking with an effort", {"messages": HI, "thinking": {"effort": "low"}, "reasoning_effort": "high"}
     yield "reasoning object", {"messages": HI, "reasoning": {"effort": "high"}}
     yield "reasoning enabled", {"messages": HI, "reasoning": {"enabled": True}}
     yield "input ids", {"messages": HI, "input_ids": [11, 12, 13]}
@@ -252,6 +254,8 @@ def messages():
     }
     start = [say("user", [text("reminder\n"), text("task", **CACHED)])]
     yield "plain", {"system": "S", "messages": HI + [say("assistant", "A"), say("user", [text("x")])]}
+    yield "system first", {"system": "S", "messages": [say("system", "a"), *HI, say("system", "b"), say("system", "c")]}
+    yield "system after an answer", {"messages": HI + [say("assistant", "A"), say("system", "a"), say("user", "x")]}
     yield "blank system", {"system": " ", "messages": HI}
     yield "billing line", {"system": BILLING + "\nS", "messages": HI}
     yield "agent, first turn", {**agent, "messages": start}

@@ -29,15 +29,28 @@ fn model(template: &str) -> TempDir {
 
 impl Setup {
     async fn start(dialect: Dialect) -> Self {
+        Self::start_with(|engine| engine.dialect = dialect, false).await
+    }
+
+    /// `lists_endpoint` puts the event endpoint into the gateway's configuration, so that it needs no discovery.
+    async fn start_with(
+        configure: impl Fn(&mut covey_worker::scripted::State),
+        lists_endpoint: bool,
+    ) -> Self {
         let model = model("{{ tools | tojson }}{{ messages[0].content }}");
         let publisher = Publisher::start().await;
         let engines = FakeWorker::fleet(&["a"]).await;
-        engines[0].state().dialect = dialect;
+        configure(&mut engines[0].state());
         engines[0].state().adapters = vec!["sql"];
         engines[0].state().events_port = publisher.port();
         let path = model.path().to_str().expect("a path");
-        let gateway =
-            gateway_for(&engines, &["--tokenizer", path, "tokens.block_tokens = 4"]).await;
+        let endpoint = format!(
+            "w0.events = 'tcp://127.0.0.1:{}'",
+            publisher.port().expect("a port")
+        );
+        let mut settings = vec!["--tokenizer", path, "tokens.block_tokens = 4"];
+        settings.extend(lists_endpoint.then_some(endpoint.as_str()));
+        let gateway = gateway_for(&engines, &settings).await;
         until_subscribed(&publisher, 1).await;
         Self {
             gateway,
@@ -99,11 +112,18 @@ fn text(number: u8) -> String {
 async fn a_chat_with_one_tool_is_rendered_as_the_engine_of_the_worker_does() {
     let tool =
         r#"{"type": "function", "function": {"name": "f", "description": "d", "parameters": {}}"#;
-    for (dialect, end) in [
-        (Dialect::Vllm, "}"),
-        (Dialect::Sglang, r#", "defer_loading": null}"#),
+    let legacy_end = r#", "defer_loading": null}"#;
+    for (dialect, version, lists_endpoint, end) in [
+        (Dialect::Vllm, "", false, "}"),
+        (Dialect::Sglang, "1.0.1", false, "}"),
+        (Dialect::Sglang, "0.5.23", false, legacy_end),
+        (Dialect::Sglang, "0.5.23", true, legacy_end),
     ] {
-        let mut setup = Setup::start(dialect).await;
+        let configure = |engine: &mut covey_worker::scripted::State| {
+            engine.dialect = dialect;
+            engine.sglang_version = version;
+        };
+        let mut setup = Setup::start_with(configure, lists_endpoint).await;
         let stored = setup
             .store(&format!("[{tool}{end}]{}", text(1)), |_| json!({}))
             .await;
@@ -111,7 +131,7 @@ async fn a_chat_with_one_tool_is_rendered_as_the_engine_of_the_worker_does() {
         let predicted = setup
             .predicted("a", &text(1), json!({"tools": [tool]}))
             .await;
-        assert_eq!(predicted, stored, "{dialect:?}");
+        assert_eq!(predicted, stored, "{dialect:?} {version}, {lists_endpoint}");
     }
 }
 

@@ -101,6 +101,16 @@ impl EngineKind {
     /// The kinds that Covey recognizes.
     pub const KNOWN: [&'static Self; 5] = [&VLLM, &SGLANG, &LLAMA_CPP, &OLLAMA, &TENSORRT_LLM];
 
+    /// The known kinds, and the older versions of them that behave differently.
+    pub const ALL: [&'static Self; 6] = [
+        &VLLM,
+        &SGLANG,
+        &sglang::LEGACY_SGLANG,
+        &LLAMA_CPP,
+        &OLLAMA,
+        &TENSORRT_LLM,
+    ];
+
     const DEFAULT: Self = Self {
         name: "unknown",
         dialect: EngineDialect::Vllm,
@@ -128,12 +138,18 @@ impl EngineKind {
         },
     };
 
+    /// Returns whether both kinds are the same engine, in any version.
+    #[must_use]
+    pub fn is_version_of(&self, other: &Self) -> bool {
+        self.owners == other.owners
+    }
+
     /// Returns the routes at which an engine of this kind may describe itself. For [`OTHER`], these are all routes,
     /// because a proxy in front of an engine can hide its kind.
     pub fn info_routes(&'static self) -> impl Iterator<Item = &'static InfoRoute> {
         Self::KNOWN
             .into_iter()
-            .filter(move |kind| *kind == self || *self == OTHER)
+            .filter(move |kind| self.is_version_of(kind) || *self == OTHER)
             .flat_map(|kind| kind.info_routes)
     }
 }

@@ -53,7 +53,7 @@ pub struct InfoRoute {
 pub enum Purpose {
     /// The endpoints of KV events.
     Events,
-    /// The KV event endpoints, and the cache size if the metrics lack it.
+    /// The KV event endpoints, the version that matching the events needs, and the cache size if the metrics lack it.
     EventsAndCapacity,
     /// The kind, the slots or the context length.
     Description,
@@ -185,6 +185,25 @@ mod tests {
             "events are off"
         );
         assert_eq!(vllm(&json!({"detail": "Not Found"})), None);
+    }
+
+    #[test]
+    fn the_version_of_sglang_selects_its_dialect() {
+        use covey_prompt::EngineDialect::{LegacySglang, Sglang};
+
+        for (version, dialect) in [
+            (json!("0.5.23"), LegacySglang),
+            (json!("0.5.15.post1"), LegacySglang),
+            (json!("1.0.1"), Sglang),
+            (json!("0.0.0.dev1+g1a2b3c"), Sglang),
+            (Value::Null, Sglang),
+        ] {
+            let document = json!({"max_total_num_tokens": 5_000, "version": version});
+            let info = (SGLANG.info_routes[0].read)(&document, URL).expect("SGLang's format");
+            let kind = info.engine.expect("a kind");
+            assert_eq!(kind.dialect, dialect, "{version}");
+            assert_eq!(kind.info_routes().count(), 2, "{version}");
+        }
     }
 
     #[test]

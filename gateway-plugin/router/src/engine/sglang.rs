@@ -1,4 +1,4 @@
-//! Support for SGLang 0.5.23. It refuses requests with status 503, which may also arrive as a stream event.
+//! Support for SGLang 0.5 and 1.0. It refuses requests with status 503, which may also arrive as a stream event.
 
 use covey_prompt::EngineDialect;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source, positive};
 use super::{Advice, EngineKind};
 
-/// [SGLang](https://github.com/sgl-project/sglang/tree/v0.5.23).
+/// [SGLang](https://github.com/sgl-project/sglang/tree/v1.0.1).
 pub static SGLANG: EngineKind = EngineKind {
     name: "SGLang",
     dialect: EngineDialect::Sglang,
@@ -27,6 +27,13 @@ pub static SGLANG: EngineKind = EngineKind {
         caveat: None,
     },
     ..EngineKind::DEFAULT
+};
+
+/// SGLang before 1.0, which renders prompts differently. Only its server info tells it apart.
+pub(super) static LEGACY_SGLANG: EngineKind = EngineKind {
+    name: "SGLang 0.x",
+    dialect: EngineDialect::LegacySglang,
+    ..SGLANG
 };
 
 const fn route(path: &'static str) -> InfoRoute {
@@ -64,9 +71,14 @@ fn parse_server_info(document: &Value, url: &str) -> Option<ServerInfo> {
         Offload::Absent
     };
 
+    // Builds from source without a release tag call themselves 0.0.0.
+    let version = document["version"].as_str().unwrap_or_default();
+    let is_legacy = version.starts_with("0.") && !version.starts_with("0.0.");
+    let kind = if is_legacy { &LEGACY_SGLANG } else { &SGLANG };
+
     let info = ServerInfo {
         // vLLM serves this path too, but only SGLang reports a cache size there.
-        engine: capacity.is_some().then_some(&SGLANG),
+        engine: capacity.is_some().then_some(kind),
         sources,
         capacity,
         block_tokens: block_tokens.and_then(|tokens| u32::try_from(tokens).ok()),

@@ -1,4 +1,4 @@
-//! Support for vLLM 0.32: its metrics, its KV event endpoints, and how it refuses requests during shutdown.
+//! Support for vLLM 0.32 to 0.36: its metrics, its KV event endpoints, and how it refuses requests during shutdown.
 
 use std::collections::BTreeSet;
 

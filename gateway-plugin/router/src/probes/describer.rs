@@ -128,6 +128,9 @@ impl Describer {
         let needs_capacity = engine.probes.config.load().worker_capacity_tokens.is_none()
             && !self.metrics_have_capacity;
 
+        // The version decides how prompts are tokenized, which matters only for KV events.
+        let needs_version = engine.ranks().any(|worker| worker.spec().events.is_some());
+
         // Prefer the model list, because the description may rest on the server info of a previous engine.
         let kind = match &self.models {
             Some(models) => models.engine.unwrap_or_default(),
@@ -137,7 +140,9 @@ impl Describer {
             .info_routes()
             .filter(|route| match route.purpose {
                 Purpose::Events => needs_events(engine),
-                Purpose::EventsAndCapacity => needs_events(engine) || needs_capacity,
+                Purpose::EventsAndCapacity => {
+                    needs_events(engine) || needs_capacity || needs_version
+                }
                 Purpose::Description => true,
             })
             .collect();
@@ -253,7 +258,12 @@ impl Describer {
 
         if let Some(models) = &self.models {
             // A proxy may rewrite the `owned_by` field, in which case only the server info identifies the engine.
-            description.engine = models.engine.unwrap_or(description.engine);
+            // The model list never has the version.
+            if let Some(listed) = models.engine
+                && !description.engine.is_version_of(listed)
+            {
+                description.engine = listed;
+            }
             description.context_tokens = models.context_tokens.or(description.context_tokens);
             description.models = models.cards_with_aliases(description.engine);
         }

@@ -81,7 +81,7 @@ impl Pool {
 
         let position = |worker: &&Worker| {
             let engine = worker.description().engine;
-            EngineKind::KNOWN.iter().position(|kind| *kind == engine)
+            EngineKind::ALL.iter().position(|kind| *kind == engine)
         };
         let engine = most_common(workers.iter().filter_map(position));
 
@@ -103,7 +103,7 @@ impl Pool {
         Self {
             name: name.clone(),
             workers: workers.iter().map(|worker| worker.no()).collect(),
-            engine: engine.map_or(&OTHER, |position| EngineKind::KNOWN[position]),
+            engine: engine.map_or(&OTHER, |position| EngineKind::ALL[position]),
             tokenizer: tokenizers
                 .get(name)
                 .or_else(|| tokenizers.get(&any_model()))

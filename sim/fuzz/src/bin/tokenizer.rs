@@ -14,7 +14,7 @@ use covey_prompt::{Tokenizer, TokenizerOptions};
 use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
 
-const ENGINES: [EngineDialect; 2] = [EngineDialect::Vllm, EngineDialect::Sglang];
+const ENGINES: [EngineDialect; 3] = [EngineDialect::Vllm, EngineDialect::Sglang, EngineDialect::LegacySglang];
 const CACHE_BYTES: usize = 1 << 20;
 /// How many engine and model combinations the seeds cycle through. Together with the API, they must fit into a byte.
 const SEED_COMBINATIONS: usize = 40;

@@ -23,9 +23,9 @@ pub enum Dialect {
     /// A minimal engine that only serves `/health`, and metrics without token counters.
     #[default]
     Plain,
-    /// vLLM 0.32.
+    /// vLLM.
     Vllm,
-    /// SGLang 0.5.23.
+    /// SGLang.
     Sglang,
 }
 
@@ -34,6 +34,8 @@ pub enum Dialect {
 pub struct State {
     /// Selects the available endpoints and their formats.
     pub dialect: Dialect,
+    /// The version in SGLang's server info.
+    pub sglang_version: &'static str,
     /// The model's name, followed by its aliases. Adapters report the first name as their parent.
     pub names: Vec<&'static str>,
     /// Names of the loaded adapters.
@@ -81,6 +83,7 @@ pub struct State {
 impl State {
     pub(super) fn new() -> Self {
         Self {
+            sglang_version: "1.0.1",
             context_tokens: 32_768,
             lists_models: true,
             is_generating: true,
@@ -312,7 +315,7 @@ impl State {
             "dp_size": 1,
             "max_total_num_tokens": 120_000,
             "kv_events": events,
-            "version": "0.5.23",
+            "version": self.sglang_version,
         })
     }
 }

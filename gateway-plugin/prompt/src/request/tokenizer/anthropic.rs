@@ -1,8 +1,8 @@
 //! Converts an Anthropic Messages API request into the chat request that the engine renders.
 //!
 //! The gateway must produce exactly the engine's tokens, so the conversion mirrors
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py) and
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/anthropic/serving.py),
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/entrypoints/anthropic/serving.py) and
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/entrypoints/anthropic/serving.py),
 //! including their quirks. Blocks that change the tool list and results of built-in tools are not supported, and return
 //! an error.
 
@@ -14,7 +14,7 @@ use super::fields::{
 };
 use super::messages::BILLING_HEADER;
 use super::{python, tools};
-use crate::EngineDialect::{self, Sglang, Vllm};
+use crate::EngineDialect::{self, LegacySglang, Sglang, Vllm};
 use crate::request::TokenizeError;
 
 /// Type prefixes of Anthropic's built-in tools. SGLang drops these tools, and vLLM rejects them.
@@ -27,8 +27,18 @@ pub(super) fn to_chat(dialect: Dialect, mut request: Value) -> Result<Value, Tok
     let mut system = system_texts(engine, take(&mut request, "system"))?;
     let mut messages = Vec::new();
     for mut original in take_list(&mut request, "messages") {
+        if engine == Sglang && !original["clear_at"].is_null() {
+            // SGLang drops such a message after the next user turn, which is not reproduced here.
+            return Err(TokenizeError::Shape);
+        }
+
         let role = take_text(&mut original, "role").ok_or(TokenizeError::Shape)?;
         match (role.as_str(), take(&mut original, "content")) {
+            ("system", content)
+                if dialect.merges_system && engine == Sglang && !messages.is_empty() =>
+            {
+                attach_system_note(&inline_system_texts(engine, content)?, &mut messages);
+            }
             ("system", content) if dialect.merges_system => {
                 system.extend(inline_system_texts(engine, content)?);
             }
@@ -70,7 +80,7 @@ fn system_texts(engine: EngineDialect, system: Value) -> Result<Vec<String>, Tok
         // vLLM drops a whole block that starts with the billing header. A plain string is kept here, and loses only
         // that line during chat rendering.
         Vllm => is_string || !text.starts_with(BILLING_HEADER),
-        Sglang => !is_string || !text.chars().all(python::is_space),
+        Sglang | LegacySglang => !is_string || !text.chars().all(python::is_space),
     });
     Ok(texts)
 }
@@ -85,7 +95,7 @@ fn inline_system_texts(
         let text = match engine {
             Vllm if text.starts_with(BILLING_HEADER) => continue,
             Vllm => text,
-            Sglang => text.trim_matches(python::is_space).to_owned(),
+            Sglang | LegacySglang => text.trim_matches(python::is_space).to_owned(),
         };
 
         if !text.is_empty() {
@@ -96,11 +106,30 @@ fn inline_system_texts(
     Ok(kept)
 }
 
+/// Adds a later system message to the user or tool message before it, or else as a user message. SGLang does this to
+/// keep the start of the prompt stable.
+fn attach_system_note(texts: &[String], messages: &mut Vec<Value>) {
+    if texts.is_empty() {
+        return;
+    }
+
+    let note = format!("<system>{}</system>", texts.join("\n"));
+    let previous = messages
+        .last_mut()
+        .filter(|last| last["role"] == "user" || last["role"] == "tool");
+    match previous.map(|last| &mut last["content"]) {
+        Some(Value::Array(parts)) => parts.push(text_part(note)),
+        Some(Value::String(text)) if !text.is_empty() => *text = format!("{text}\n\n{note}"),
+        Some(empty) => *empty = note.into(),
+        None => messages.push(message("user", note)),
+    }
+}
+
 /// Joins `texts` into one system message. Returns `None` if there are none.
 fn system_message(engine: EngineDialect, texts: &[String]) -> Option<Value> {
     let separator = match engine {
         Vllm => "",
-        Sglang => "\n",
+        Sglang | LegacySglang => "\n",
     };
     (!texts.is_empty()).then(|| message("system", texts.join(separator)))
 }
@@ -122,7 +151,7 @@ fn append_blocks(
         match block["type"].as_str().ok_or(TokenizeError::Shape)? {
             "text" => {
                 let text = take_text(&mut block, "text");
-                parts.extend(text.filter(|text| engine == Sglang || !text.is_empty()));
+                parts.extend(text.filter(|text| engine.is_sglang() || !text.is_empty()));
             }
             "thinking" => thoughts.extend(take_text(&mut block, "thinking")),
             "redacted_thinking" => {}
@@ -134,7 +163,7 @@ fn append_blocks(
             }
             "tool_result" if role == "user" => {
                 // SGLang preserves the block order, whereas vLLM puts all tool results first.
-                if engine == Sglang && !parts.is_empty() {
+                if engine.is_sglang() && !parts.is_empty() {
                     messages.push(message(role, content(std::mem::take(&mut parts))));
                 }
                 messages.push(tool_result(engine, block)?);
@@ -143,12 +172,17 @@ fn append_blocks(
         }
     }
 
-    // vLLM passes reasoning in a separate field. SGLang prepends it to the content.
+    // vLLM passes reasoning in a separate field. So does SGLang 1.0 if the template reads that field.
+    // Otherwise, SGLang prepends the reasoning to the content.
     let mut reasoning = Value::Null;
     match engine {
         Vllm if thoughts.is_empty() => {}
         Vllm => reasoning = thoughts.concat().into(),
-        Sglang => {
+        Sglang if dialect.reads_reasoning => {
+            thoughts.retain(|text| !text.is_empty());
+            reasoning = (!thoughts.is_empty()).then(|| thoughts.join("\n")).into();
+        }
+        Sglang | LegacySglang => {
             if let Some(text) = thoughts_as_text(dialect, thoughts)? {
                 parts.insert(0, text);
             }
@@ -201,7 +235,7 @@ fn tool_result(engine: EngineDialect, mut block: Value) -> Result<Value, Tokeniz
     let mut texts = content_texts(take(&mut block, "content"))?;
     let mut result = match engine {
         Vllm => message("tool", texts.join("\n")),
-        Sglang => {
+        Sglang | LegacySglang => {
             texts.retain(|text| !text.is_empty());
             message("tool", content(texts))
         }
@@ -215,7 +249,7 @@ fn tool_result(engine: EngineDialect, mut block: Value) -> Result<Value, Tokeniz
 /// Converts a tool definition to the chat API's format. Returns `None` if the engine drops the tool.
 fn convert_tool(engine: EngineDialect, mut tool: Value) -> Option<Value> {
     let tool_type = tool["type"].as_str().unwrap_or_default();
-    if engine == Sglang
+    if engine.is_sglang()
         && BUILT_IN_TOOLS
             .iter()
             .any(|prefix| tool_type.starts_with(prefix))
@@ -242,8 +276,14 @@ fn convert_tool(engine: EngineDialect, mut tool: Value) -> Option<Value> {
     }
 
     // SGLang fills in defaults, and keeps `defer_loading` outside of the function.
-    let description = take_text(&mut function, "description");
-    function["description"] = description.unwrap_or_default().into();
+    if function["description"].is_null() && engine == LegacySglang {
+        function["description"] = "".into();
+    } else if let Value::Object(fields) = &mut function
+        && fields["description"].is_null()
+    {
+        // A missing field moves behind the others.
+        fields.shift_remove("description");
+    }
     function["strict"] = (function["strict"] == true).into();
 
     let mut tool = tools::function_tool(function);
@@ -268,7 +308,7 @@ fn add_reasoning(dialect: Dialect, mut request: Value, chat: &mut Value) {
         }
         // Unlike in the chat API, setting an effort does not enable thinking, and the client cannot pass template
         // options.
-        Sglang => {
+        Sglang | LegacySglang => {
             let mut options = object([]);
             let effort = if effort == "xhigh" {
                 "max".into()

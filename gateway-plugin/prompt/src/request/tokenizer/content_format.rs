@@ -52,14 +52,14 @@ impl ContentFormats {
     pub(super) const fn for_engine(self, engine: EngineDialect) -> ContentFormat {
         match engine {
             EngineDialect::Vllm => self.vllm,
-            EngineDialect::Sglang => self.sglang,
+            EngineDialect::Sglang | EngineDialect::LegacySglang => self.sglang,
         }
     }
 }
 
 /// Returns whether the template mentions media or loops over a message's content. Mirrors
 /// `detect_jinja_template_content_format` in
-/// [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/jinja_template_utils.py).
+/// [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/parser/jinja_template_utils.py).
 fn sglang_finds_parts(source: &str, nodes: &TemplateNodes<'_>) -> bool {
     const MEDIA_WORDS: [&str; 4] = ["image", "audio", "video", "vision"];
     const MESSAGE_VARIABLES: [&str; 3] = ["message", "msg", "m"];
@@ -72,7 +72,7 @@ fn sglang_finds_parts(source: &str, nodes: &TemplateNodes<'_>) -> bool {
 }
 
 /// Returns whether the template loops over a message's content, directly or inside a macro. Mirrors
-/// `_iter_nodes_assign_content_item` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/hf.py).
+/// `_iter_nodes_assign_content_item` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/renderers/hf.py).
 fn vllm_finds_parts(nodes: &TemplateNodes<'_>) -> bool {
     let messages = message_variables(nodes);
 

@@ -21,6 +21,8 @@ pub(super) struct Dialect {
     pub(super) merges_system: bool,
     /// Whether the model writes its reasoning between `<think>` and `</think>`.
     pub(super) has_think_tags: bool,
+    /// Whether the template renders a message's `reasoning_content`.
+    pub(super) reads_reasoning: bool,
     /// The reasoning effort that vLLM uses when a Messages API request disables thinking.
     pub(super) effort_without_thinking: &'static str,
 }
@@ -37,13 +39,14 @@ impl Dialect {
             engine,
             merges_system,
             has_think_tags: default_template.is_some_and(|template| template.has_think_tags),
+            reads_reasoning: default_template.is_some_and(|template| template.reads_reasoning),
             effort_without_thinking: effort_without_thinking(renderer),
         }
     }
 }
 
 /// Returns `none`, or `low` if the template rejects or ignores the effort `none`. Mirrors vLLM's
-/// `_probe_disabled_thinking_effort`.
+/// `DisabledThinkingEffortResolver`.
 fn effort_without_thinking(renderer: &Renderer) -> &'static str {
     let without_thinking = render_with_effort(renderer, "none");
     if without_thinking.is_none() {
@@ -78,10 +81,12 @@ fn supports_inline_system(engine: EngineDialect, renderer: &Renderer, has_tools:
 
     match engine {
         // See `_detect_merge_inline_system` in
-        // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/anthropic/serving.py
+        // https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/entrypoints/anthropic/serving.py
         EngineDialect::Vllm => rendered.is_some(),
         // See `detect_inline_system_support` in
-        // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/template_detection.py
-        EngineDialect::Sglang => rendered.is_some_and(|text| text.contains(LATER_SYSTEM)),
+        // https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/parser/template_detection.py
+        EngineDialect::Sglang | EngineDialect::LegacySglang => {
+            rendered.is_some_and(|text| text.contains(LATER_SYSTEM))
+        }
     }
 }

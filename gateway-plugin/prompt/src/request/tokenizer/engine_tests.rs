@@ -90,12 +90,20 @@ fn compare(engine: EngineDialect, file: &str) -> (usize, usize) {
 
 #[test]
 fn prompts_equal_those_of_vllm() {
-    assert_eq!(compare(EngineDialect::Vllm, "vllm.json.gz"), (797, 0));
+    assert_eq!(compare(EngineDialect::Vllm, "vllm.json.gz"), (856, 0));
 }
 
 #[test]
 fn prompts_equal_those_of_sglang() {
-    assert_eq!(compare(EngineDialect::Sglang, "sglang.json.gz"), (811, 7));
+    assert_eq!(compare(EngineDialect::Sglang, "sglang.json.gz"), (851, 7));
+}
+
+#[test]
+fn prompts_equal_those_of_sglang_before_1_0() {
+    assert_eq!(
+        compare(EngineDialect::LegacySglang, "sglang_0.5.23.json.gz"),
+        (851, 7)
+    );
 }
 
 #[test]
@@ -107,7 +115,7 @@ fn prompts_that_events_cannot_show_have_no_ids() {
     let result = json!([{"type": "tool_result", "content": [{"type": "image", "source": {}}]}]);
     let output = json!([{"type": "function_call_output", "output": [{"type": "input_image"}]}]);
     let alias = json!([{"function": {"name": "f", "parameters": {"items": {"type": "varchar"}}}}]);
-    let (both, sglang) = (|why| [Some(why); 2], |why| [None, Some(why)]);
+    let (both, sglang) = (|why| [Some(why); 3], |why| [None, Some(why), Some(why)]);
     for (api, body, expected) in [
         (
             Api::Messages,
@@ -144,12 +152,17 @@ fn prompts_that_events_cannot_show_have_no_ids() {
         (
             Api::Messages,
             json!({"messages": hi, "cache_salt": "a"}),
-            sglang(CacheScope),
+            [None, None, Some(CacheScope)],
+        ),
+        (
+            Api::Messages,
+            json!({"messages": [hi[0], {"role": "system", "content": "a", "clear_at": "next_user_message"}]}),
+            [None, Some(Shape), None],
         ),
         (
             Api::Chat,
             json!({"messages": hi, "cache_salt": "a"}),
-            [None; 2],
+            [None; 3],
         ),
     ] {
         let reason = |engine| {
@@ -157,7 +170,12 @@ fn prompts_that_events_cannot_show_have_no_ids() {
                 .token_ids(engine, api, body.to_string().as_bytes())
                 .err()
         };
-        let found = [EngineDialect::Vllm, EngineDialect::Sglang].map(reason);
+        let found = [
+            EngineDialect::Vllm,
+            EngineDialect::Sglang,
+            EngineDialect::LegacySglang,
+        ]
+        .map(reason);
         assert_eq!(found, expected, "{body}");
     }
 }

@@ -3,7 +3,7 @@
 //! Field order matters, because some templates print whole objects as JSON. The conversion mirrors
 //! `parse_chat_messages` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/chat_utils.py) and
 //! `process_content_for_template_format` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/jinja_template_utils.py).
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/parser/jinja_template_utils.py).
 
 use serde_json::Value;
 
@@ -36,7 +36,9 @@ pub(super) fn for_template(
         let role = take_text(&mut original, "role").ok_or(TokenizeError::Shape)?;
         converted.push(match engine {
             EngineDialect::Vllm => for_vllm(&role, original, format)?,
-            EngineDialect::Sglang => for_sglang(&role.to_lowercase(), original, format)?,
+            EngineDialect::Sglang | EngineDialect::LegacySglang => {
+                for_sglang(engine, &role.to_lowercase(), original, format)?
+            }
         });
     }
 
@@ -160,9 +162,10 @@ fn move_to_front(object: &mut Value, leading: &[&str], function_leading: &[&str]
     }
 }
 
-/// Converts one message as SGLang does: drops reasoning parts, puts the content into `format`, and emits the known
+/// Converts one message as SGLang does: takes out reasoning parts, puts the content into `format`, and emits the known
 /// fields in SGLang's order.
 fn for_sglang(
+    engine: EngineDialect,
     role: &str,
     mut original: Value,
     format: ContentFormat,
@@ -170,8 +173,14 @@ fn for_sglang(
     let mut content = take(&mut original, "content");
     // Unlike vLLM, SGLang never converts a string to parts.
     let has_parts = format == ContentFormat::Parts && content.is_array();
-    if let Some(parts) = content.as_array_mut() {
-        parts.retain(|part| part["type"] != "thinking" && part["type"] != "reasoning");
+    let reasoning_parts = take_reasoning_parts(&mut content);
+    if engine == EngineDialect::Sglang
+        && role == "assistant"
+        && original["reasoning_content"].is_null()
+    {
+        original["reasoning_content"] = take_text(&mut original, "reasoning")
+            .or(reasoning_parts)
+            .into();
     }
 
     let texts = content_texts(content)?;
@@ -201,12 +210,25 @@ fn for_sglang(
         converted["tool_calls"] = calls.into_iter().map(sglang_call).collect();
     }
     if let Value::Array(tools) = take(&mut original, "tools") {
-        let convert = |tool| tools::convert(EngineDialect::Sglang, tool);
+        let convert = |tool| tools::convert(engine, tool);
         converted["tools"] = tools.into_iter().map(convert).collect::<Result<_, _>>()?;
     }
     set_unless_null(&mut converted, "prefix", take(&mut original, "prefix"));
     set_unless_null(&mut converted, "content", trailing_content);
     Ok(converted)
+}
+
+/// Removes the reasoning parts from a message's content. Returns their joined text, if there are any.
+fn take_reasoning_parts(content: &mut Value) -> Option<String> {
+    let is_reasoning = |part: &mut Value| part["type"] == "thinking" || part["type"] == "reasoning";
+    let texts: Vec<String> = content
+        .as_array_mut()?
+        .extract_if(.., is_reasoning)
+        .filter_map(|mut part| {
+            take_text(&mut part, "thinking").or_else(|| take_text(&mut part, "text"))
+        })
+        .collect();
+    (!texts.is_empty()).then(|| texts.concat())
 }
 
 /// Rebuilds a tool call with SGLang's fields and field order.
@@ -228,7 +250,7 @@ fn sglang_call(mut call: Value) -> Value {
 }
 
 /// Turns `developer` messages into `system` messages, then merges all system messages into a leading one. Mirrors
-/// `safe_apply_chat_template` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/hf.py). A
+/// `safe_apply_chat_template` in [vLLM](https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/renderers/hf.py). A
 /// conversation without developer messages is returned unchanged.
 fn replace_developer_role(mut messages: Vec<Value>) -> Result<Vec<Value>, TokenizeError> {
     let mut has_developer = false;

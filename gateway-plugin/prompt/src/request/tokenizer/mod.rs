@@ -174,19 +174,25 @@ impl Tokenizer {
             EngineDialect::Vllm if request["truncate_prompt_tokens"].as_i64() > Some(0) => {
                 return Err(TokenizeError::Truncated);
             }
-            EngineDialect::Sglang if has_hidden_scope(api, &request) => {
+            EngineDialect::Sglang | EngineDialect::LegacySglang
+                if has_hidden_scope(engine, api, &request) =>
+            {
                 return Err(TokenizeError::CacheScope);
             }
             EngineDialect::Vllm => self.vllm,
-            EngineDialect::Sglang => self.sglang,
+            // All versions of SGLang probe the template in the same way.
+            EngineDialect::Sglang | EngineDialect::LegacySglang => Dialect {
+                engine,
+                ..self.sglang
+            },
         };
 
         // Plain prompts are encoded directly. All conversation APIs are first converted into a chat request.
         let mut chat = match api {
             Api::Completions => {
                 // SGLang ignores this field.
-                let adds_special_tokens = engine == EngineDialect::Sglang
-                    || flag(&request["add_special_tokens"]) != Some(false);
+                let adds_special_tokens =
+                    engine.is_sglang() || flag(&request["add_special_tokens"]) != Some(false);
                 return self.encode_completion(&request["prompt"], adds_special_tokens);
             }
             Api::SglangGenerate => return self.encode_completion(&request["text"], true),
@@ -234,7 +240,7 @@ impl Tokenizer {
         engine: EngineDialect,
         request: Value,
     ) -> Result<Vec<u32>, TokenizeError> {
-        if engine == EngineDialect::Sglang && !request["input_ids"].is_null() {
+        if engine.is_sglang() && !request["input_ids"].is_null() {
             // SGLang uses `input_ids` in place of the messages.
             return fields::token_ids(&request["input_ids"]);
         }
@@ -309,11 +315,11 @@ impl Tokenizer {
 /// Returns whether SGLang caches the request in a different partition than the one that the gateway would look up.
 ///
 /// `extra_key` partitions SGLang's cache but does not appear in its [KV
-/// events](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/mem_cache/events.py). Conversely,
-/// SGLang's Messages API ignores `cache_salt`.
-fn has_hidden_scope(api: Api, request: &Value) -> bool {
-    !request["extra_key"].is_null()
-        || api == Api::Messages && non_empty(&request["cache_salt"]).is_some()
+/// events](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/mem_cache/events.py). Conversely,
+/// the Messages API ignores `cache_salt` before SGLang 1.0.
+fn has_hidden_scope(engine: EngineDialect, api: Api, request: &Value) -> bool {
+    let ignores_salt = engine == EngineDialect::LegacySglang && api == Api::Messages;
+    !request["extra_key"].is_null() || ignores_salt && non_empty(&request["cache_salt"]).is_some()
 }
 
 /// Compiles chat templates, given as names and sources. If any fails, adds a warning and returns no templates.

@@ -1,9 +1,9 @@
 //! [`Renderer`] applies the chat template to a request, and produces the text that the engine would tokenize.
 //!
 //! It mirrors `render_chat` in
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/renderers/online_renderer.py) and
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/renderers/online_renderer.py) and
 //! `_apply_jinja_template` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/serving_chat.py).
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/entrypoints/openai/serving_chat.py).
 //! The result is unspecified for requests that the engine rejects.
 
 use serde_json::{Map, Value};
@@ -88,8 +88,8 @@ impl Renderer {
                 }
                 None => render_as_vllm(&self.templates, template, request, variables),
             },
-            EngineDialect::Sglang => {
-                render_as_sglang(&self.templates, template, request, variables)
+            EngineDialect::Sglang | EngineDialect::LegacySglang => {
+                render_as_sglang(engine, &self.templates, template, request, variables)
             }
         }
     }
@@ -179,17 +179,17 @@ fn render_as_vllm(
 ///
 /// SGLang ignores the `add_generation_prompt`, `add_special_tokens`, `chat_template` and `documents` fields.
 fn render_as_sglang(
+    engine: EngineDialect,
     templates: &Templates,
     template: Option<&Template>,
     mut request: Value,
     mut variables: Variables,
 ) -> Result<Rendered, TokenizeError> {
     let template = template.ok_or(TokenizeError::Template)?;
-    add_sglang_reasoning(&request, &mut variables);
+    add_sglang_reasoning(engine, &request, &mut variables);
 
     let request_messages = take_list(&mut request, "messages");
-    let mut conversation =
-        messages::for_template(EngineDialect::Sglang, template, request_messages)?;
+    let mut conversation = messages::for_template(engine, template, request_messages)?;
 
     // SGLang always adds the generation prompt. A final assistant message is either appended after that prompt for the
     // model to continue, or turned into a user message.
@@ -226,11 +226,17 @@ fn render_as_sglang(
 }
 
 /// Derives the template's reasoning variables from the request, like `normalize_reasoning_inputs` in
-/// [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/protocol.py).
+/// [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/entrypoints/openai/protocol.py).
 /// Variables that `chat_template_kwargs` already set are kept.
-fn add_sglang_reasoning(request: &Value, variables: &mut Variables) {
+fn add_sglang_reasoning(engine: EngineDialect, request: &Value, variables: &mut Variables) {
     let reasoning = &request["reasoning"];
+    // SGLang 1.0 also reads the `thinking` object of DeepSeek's API, which takes precedence.
+    let thinking = match engine {
+        EngineDialect::Sglang => &request["thinking"],
+        EngineDialect::Vllm | EngineDialect::LegacySglang => &Value::Null,
+    };
     let efforts = [
+        &thinking["effort"],
         &reasoning["effort"],
         &reasoning["reasoning_effort"],
         &request["reasoning_effort"],
@@ -246,11 +252,16 @@ fn add_sglang_reasoning(request: &Value, variables: &mut Variables) {
                 variables.entry("low_effort").or_insert(true.into());
             }
             effort != "none"
-        } else if flag(&reasoning["enabled"]).or(flag(&reasoning["enable"])) == Some(true) {
+        } else if thinking.is_object()
+            || flag(&reasoning["enabled"]).or(flag(&reasoning["enable"])) == Some(true)
+        {
             true
         } else {
             return;
         };
+    let thinking_enabled = thinking["type"]
+        .as_str()
+        .map_or(thinking_enabled, |kind| kind != "disabled");
 
     for toggle in ["thinking", "enable_thinking"] {
         variables.entry(toggle).or_insert(thinking_enabled.into());

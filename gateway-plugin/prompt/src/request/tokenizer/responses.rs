@@ -1,9 +1,9 @@
 //! Converts an OpenAI Responses API request into the chat request that the engine renders.
 //!
 //! The gateway must produce exactly the engine's tokens, so the conversion mirrors
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/responses/utils.py) and
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/entrypoints/openai/responses/utils.py) and
 //! `_make_request` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/serving_responses.py),
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/entrypoints/openai/serving_responses.py),
 //! including their quirks.
 
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use super::fields::{
     text_part,
 };
 use super::tools;
-use crate::EngineDialect::{self, Sglang, Vllm};
+use crate::EngineDialect::{self, LegacySglang, Sglang, Vllm};
 use crate::request::TokenizeError;
 
 /// The line that SGLang prepends to a developer message.
@@ -46,13 +46,13 @@ pub(super) fn to_chat(dialect: Dialect, mut request: Value) -> Result<Value, Tok
             append_or_merge(engine, &mut messages, message);
         }
     }
-    if engine == Sglang && dialect.merges_system {
+    if engine.is_sglang() && dialect.merges_system {
         merge_system(&mut messages)?;
     }
 
     let effort = match request["reasoning"].get("effort") {
         Some(effort) => effort.clone(),
-        None if engine == Sglang && request["reasoning"].is_object() => "medium".into(),
+        None if engine.is_sglang() && request["reasoning"].is_object() => "medium".into(),
         None => Value::Null,
     };
     let options = take(&mut request, "chat_template_kwargs");
@@ -91,23 +91,20 @@ fn item_to_message(engine: EngineDialect, mut item: Value) -> Result<Option<Valu
     let converted = match type_name(&item) {
         "message" => plain_message(engine, item)?,
         "function_call" => {
-            let name = match non_empty(&item["namespace"]) {
-                Some(namespace) if engine == Vllm => flat_name(namespace, &item),
-                _ => take(&mut item, "name"),
-            };
+            let name = called_name(engine, &mut item);
             let arguments = take(&mut item, "arguments");
             tool_call_message(&mut item, name, arguments)
         }
         "custom_tool_call" => {
             let input = take_text(&mut item, "input").unwrap_or_default();
-            let name = take(&mut item, "name");
+            let name = called_name(engine, &mut item);
             tool_call_message(&mut item, name, object([("input", input.into())]))
         }
         "function_call_output" | "custom_tool_call_output" => {
             let output = take(&mut item, "output");
             let mut result = match engine {
                 Vllm => message("tool", output),
-                Sglang => message("tool", content_texts(output)?.concat()),
+                Sglang | LegacySglang => message("tool", content_texts(output)?.concat()),
             };
             result["tool_call_id"] = take(&mut item, "call_id");
             result
@@ -120,6 +117,14 @@ fn item_to_message(engine: EngineDialect, mut item: Value) -> Result<Option<Valu
     };
 
     Ok(Some(converted))
+}
+
+/// Returns the name of the tool that `item` calls. Only vLLM includes its namespace.
+fn called_name(engine: EngineDialect, item: &mut Value) -> Value {
+    match non_empty(&item["namespace"]) {
+        Some(namespace) if engine == Vllm => flat_name(namespace, item),
+        _ => take(item, "name"),
+    }
 }
 
 /// Builds an assistant message with a single tool call, whose ID is taken from `item`.
@@ -143,7 +148,7 @@ fn plain_message(engine: EngineDialect, mut item: Value) -> Result<Value, Tokeni
             return Ok(message(&role, content_texts(content)?.into_iter().next()));
         }
         // SGLang turns a developer message into a system message with a label.
-        (Sglang, "developer") => {
+        (Sglang | LegacySglang, "developer") => {
             let first_text = if let Value::Array(parts) = &mut content {
                 parts.iter_mut().find_map(|part| part.get_mut("text"))
             } else {
@@ -156,7 +161,7 @@ fn plain_message(engine: EngineDialect, mut item: Value) -> Result<Value, Tokeni
             *text = format!("{DEVELOPER_LABEL}\n{text}");
             message("system", content)
         }
-        (Vllm | Sglang, _) => message(&role, content),
+        (Vllm | Sglang | LegacySglang, _) => message(&role, content),
     };
 
     for field in ["name", "phase"] {
@@ -223,10 +228,13 @@ fn is_same_turn(engine: EngineDialect, last: &Value, next: &Value) -> bool {
         Vllm => ["content", "reasoning_content"]
             .into_iter()
             .all(|field| last.get(field).is_none() || next.get(field).is_none()),
-        Sglang => {
+        Sglang | LegacySglang => {
             let is_only_reasoning =
                 last.get("content").is_none() && last.get("tool_calls").is_none();
-            last["phase"] == next["phase"] || is_only_reasoning
+            let is_announced_call = engine == Sglang
+                && last["phase"] == "commentary"
+                && next.get("tool_calls").is_some();
+            last["phase"] == next["phase"] || is_only_reasoning || is_announced_call
         }
     }
 }
@@ -279,14 +287,15 @@ fn convert_tools(engine: EngineDialect, definitions: Vec<Value>) -> Value {
             "function" => converted.push(convert_function(engine, tool)),
             "custom" => converted.push(convert_function(engine, custom_as_function(engine, tool))),
             // SGLang drops namespaces. vLLM flattens them in `get_function_tools`:
-            // https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/tool_parsers/utils.py
+            // https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/tool_parsers/utils.py
             "namespace" if engine == Vllm => {
                 let namespace = take_text(&mut tool, "name").unwrap_or_default();
                 for mut member in take_list(&mut tool, "tools") {
-                    if type_name(&member) == "function" {
-                        member["name"] = flat_name(&namespace, &member);
-                        converted.push(convert_function(engine, member));
+                    if type_name(&member) == "custom" {
+                        member = custom_as_function(engine, member);
                     }
+                    member["name"] = flat_name(&namespace, &member);
+                    converted.push(convert_function(engine, member));
                 }
             }
             _ => {}
@@ -308,7 +317,7 @@ fn convert_function(engine: EngineDialect, mut tool: Value) -> Value {
     let mut function = object(fields.map(|field| (field, take(&mut tool, field))));
     match engine {
         Vllm => function["defer_loading"] = take(&mut tool, "defer_loading"),
-        Sglang => function["strict"] = (function["strict"] == true).into(),
+        Sglang | LegacySglang => function["strict"] = (function["strict"] == true).into(),
     }
     tools::function_tool(function)
 }
@@ -318,17 +327,25 @@ fn custom_as_function(engine: EngineDialect, mut tool: Value) -> Value {
     let mut description = take(&mut tool, "description");
     let format = &tool["format"];
 
-    // SGLang appends the grammar to the description. See `custom_tool_description` in
-    // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/responses_adapters.py
-    if engine == Sglang && format["type"] == "grammar" {
+    // The grammar is appended to the description. See `custom_tool_as_function_dict` in vLLM, and `custom_tool_description` in
+    // https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/entrypoints/openai/responses_adapters.py
+    if format["type"] == "grammar" {
         let syntax = non_empty(&format["syntax"]).unwrap_or("lark");
         let definition = format["definition"].as_str().unwrap_or_default();
-        let grammar = format!("The payload must conform to this {syntax} grammar:\n{definition}");
+        let grammar = match engine {
+            Vllm => format!("The `input` argument must match this {syntax} grammar:\n{definition}"),
+            Sglang | LegacySglang => {
+                format!("The payload must conform to this {syntax} grammar:\n{definition}")
+            }
+        };
         description = join(description, grammar.into(), "\n\n");
     }
 
-    let input =
-        json!({"type": "string", "description": "The freeform text payload for this tool."});
+    let input_description = match engine {
+        Vllm => "The text payload for this tool.",
+        Sglang | LegacySglang => "The freeform text payload for this tool.",
+    };
+    let input = json!({"type": "string", "description": input_description});
     let parameters = json!({
         "type": "object", "properties": {"input": input}, "required": ["input"], "additionalProperties": false,
     });
@@ -337,6 +354,7 @@ fn custom_as_function(engine: EngineDialect, mut tool: Value) -> Value {
         ("name", take(&mut tool, "name")),
         ("description", description),
         ("parameters", parameters),
+        ("defer_loading", take(&mut tool, "defer_loading")),
     ])
 }
 

@@ -40,6 +40,8 @@ pub(super) struct Template {
     /// Whether the source mentions the `developer` role.
     pub(super) has_developer: bool,
     pub(super) has_think_tags: bool,
+    /// Whether the source mentions `reasoning_content`.
+    pub(super) reads_reasoning: bool,
     /// Whether the source uses the `generation` tag, which only `transformers` supports.
     has_generation: bool,
 }
@@ -60,6 +62,7 @@ impl Templates {
             formats: ContentFormats::detect(&source).map_err(|error| error_message(&error))?,
             has_developer: source.contains("'developer'") || source.contains("\"developer\""),
             has_think_tags: source.contains("</think>") || source.contains("<think>"),
+            reads_reasoning: source.contains("reasoning_content"),
             has_generation: source != original_source,
         };
 
@@ -82,8 +85,8 @@ impl Templates {
             }
             EngineDialect::Vllm => self.get("default"),
             // `_select_named_template` in
-            // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/parser/template_manager.py
-            EngineDialect::Sglang => self.list.first(),
+            // https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/parser/template_manager.py
+            EngineDialect::Sglang | EngineDialect::LegacySglang => self.list.first(),
         }
     }
 

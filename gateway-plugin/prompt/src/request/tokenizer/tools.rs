@@ -2,9 +2,9 @@
 //!
 //! Templates print tools as JSON, so field order and default values affect the tokens. The conversion mirrors
 //! `ChatCompletionToolsParam` in
-//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/entrypoints/openai/chat_completion/protocol.py) and
+//! [vLLM](https://github.com/vllm-project/vllm/blob/v0.36.0/vllm/entrypoints/openai/chat_completion/protocol.py) and
 //! `Tool` in
-//! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/openai/protocol.py).
+//! [SGLang](https://github.com/sgl-project/sglang/blob/v1.0.1/python/sglang/srt/entrypoints/openai/protocol.py).
 
 use serde_json::{Map, Value};
 
@@ -28,7 +28,7 @@ pub(super) fn for_template(
         return Ok(None);
     };
 
-    if engine == EngineDialect::Sglang {
+    if engine.is_sglang() {
         // SGLang renders only the tools that `tool_choice` allows, whereas vLLM renders all of them.
         let choice = &request["tool_choice"];
         if choice.is_object() {
@@ -58,7 +58,7 @@ pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, T
             "strict",
             "defer_loading",
         ],
-        EngineDialect::Sglang => [
+        EngineDialect::Sglang | EngineDialect::LegacySglang => [
             "description",
             "name",
             "parameters",
@@ -68,7 +68,7 @@ pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, T
     };
 
     let mut function = Map::new();
-    if engine == EngineDialect::Sglang {
+    if engine.is_sglang() {
         // SGLang keeps the client's field order and appends missing fields. Insert placeholders to fix that order.
         let known_fields = original
             .keys()
@@ -84,14 +84,16 @@ pub(super) fn convert(engine: EngineDialect, mut tool: Value) -> Result<Value, T
     }
     function.retain(|field, value| !value.is_null() || ALWAYS_PRESENT.contains(&field.as_str()));
 
-    if engine == EngineDialect::Sglang && has_unknown_type(&function["parameters"]) {
+    if engine.is_sglang() && has_unknown_type(&function["parameters"]) {
         return Err(TokenizeError::Shape);
     }
 
     let mut tool = function_tool(function.into());
     match engine {
-        EngineDialect::Vllm => set_unless_null(&mut tool, "defer_loading", is_deferred),
-        EngineDialect::Sglang => tool["defer_loading"] = is_deferred,
+        EngineDialect::Vllm | EngineDialect::Sglang => {
+            set_unless_null(&mut tool, "defer_loading", is_deferred)
+        }
+        EngineDialect::LegacySglang => tool["defer_loading"] = is_deferred,
     }
     Ok(tool)
 }

@@ -205,7 +205,7 @@ pub(crate) fn decode_description(
         context_tokens: shared.context_tokens,
         events: shared.events.and_then(SharedSource::parse),
         slots: shared.slots,
-        engine: EngineKind::KNOWN
+        engine: EngineKind::ALL
             .into_iter()
             .find(|kind| kind.name == shared.engine)
             .unwrap_or_default(),
