@@ -202,6 +202,11 @@ impl Tokenizer {
             Api::Messages => anthropic::to_chat(dialect, request)?,
         };
 
+        // vLLM drops an empty tool list only from a request that came through the chat API.
+        if api == Api::Chat && chat["tools"].as_array().is_some_and(Vec::is_empty) {
+            chat["tools"] = Value::Null;
+        }
+
         // vLLM's validation reorders fields, but it does not run on messages converted from the Responses API.
         if engine == EngineDialect::Vllm && api != Api::Responses {
             messages::order_fields(&mut chat);
