@@ -304,7 +304,7 @@ def engine_view(request, parts):
         if isinstance(message.get("name"), str):
             out["name"] = message["name"]
         messages.append(out)
-    tools = request.get("tools")
+    tools = request.get("tools") or None
     if tools is not None:
         tools = [
             {
