@@ -61,7 +61,11 @@ pub(crate) fn find_holders(scorer: &Scorer, config: &Config, request: &Request) 
     let fleet = scorer.fleet.snapshot();
     let candidate = |number| {
         // The index also contains workers that only other gateways use.
-        let worker = fleet.worker(number).filter(|_| fleet.is_listed(number))?;
+        if !fleet.is_listed(number) {
+            return None;
+        }
+
+        let worker = fleet.worker(number)?;
         let subset = request.subset.as_ref();
         let is_allowed = subset.is_none_or(|subset| subset.allows(worker.id(), &worker.spec().url));
         is_allowed.then_some(worker)
