@@ -38,6 +38,8 @@ const SUMMARY_ROW_BYTES: u64 = 72;
 struct Activity {
     vector_hash: u64,
     role_changes: u64,
+    /// The prompts that the routers announce. A cancelled request's prompt is withdrawn long after the traffic ends.
+    pending_prompts: usize,
 }
 
 /// The current interval of the quiet phase, which is spent either settling or measuring.
@@ -161,11 +163,16 @@ impl World {
     /// Returns the current activity fingerprint, using the first healthy gateway's version vector.
     fn activity(&self) -> Activity {
         let mut healthy = self.nodes().filter(|(index, _, _)| self.is_healthy(*index));
+        let gateways = self.slots.iter().filter_map(|slot| slot.gateway.as_ref());
+
         Activity {
             vector_hash: healthy
                 .next()
                 .map_or(0, |(_, _, node)| node.vector().hash()),
             role_changes: self.role_changes,
+            pending_prompts: gateways
+                .map(|gateway| gateway.router.pending_prompts().current)
+                .sum(),
         }
     }
 

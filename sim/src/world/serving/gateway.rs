@@ -26,7 +26,7 @@ const SAMPLE_US: u64 = 10_000;
 
 /// The router of a running gateway process, and the state needed to drive it.
 pub(in crate::world) struct Gateway {
-    pub(super) router: Arc<Router>,
+    pub(in crate::world) router: Arc<Router>,
     /// Receives the outputs of the node.
     pub(in crate::world) host: MeshHost,
     /// Until this time, the gateway may still announce the prompts of abandoned requests.
