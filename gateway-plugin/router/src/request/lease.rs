@@ -136,7 +136,9 @@ impl Lease {
         };
 
         if let Some(reservation) = &lease.reservation {
-            lease.charge(reservation.uncached_tokens, lease.usual_output_tokens());
+            // Until the pool has seen a response, the output is only charged at the end.
+            let output_tokens = lease.usual_output_tokens().unwrap_or(0);
+            lease.charge(reservation.uncached_tokens, output_tokens);
         }
         lease
     }
@@ -198,12 +200,12 @@ impl Lease {
         Ok(lease)
     }
 
-    /// Estimates the output for the tenant's fair share. An overestimate would be refunded, but a tenant that joins the
-    /// queue meanwhile would be lifted by all of it.
-    fn usual_output_tokens(&self) -> u64 {
-        let pool_mean = self.pool.state.output_tokens().unwrap_or(u64::MAX);
+    /// Estimates the output for the tenant's fair share, or returns `None` if the pool has seen no response yet. An
+    /// overestimate would be refunded, but a tenant that joins the queue meanwhile would be lifted by all of it.
+    fn usual_output_tokens(&self) -> Option<u64> {
+        let pool_mean = self.pool.state.output_tokens()?;
         let usual_tokens = pool_mean.saturating_mul(self.request.sequences.into());
-        self.request.expected_output_tokens().min(usual_tokens)
+        Some(self.request.expected_output_tokens().min(usual_tokens))
     }
 
     /// Charges the tenant's fair share for this attempt, replacing any earlier estimate.
@@ -266,10 +268,10 @@ impl Lease {
         }
 
         // A tenant can lower the pool's mean, so it is final only where the elapsed time bounds the charge too.
-        let estimate = if end == End::Aborted && self.request.api.is_some() {
-            self.usual_output_tokens()
-        } else {
-            self.request.expected_output_tokens()
+        let is_cut_short = matches!(end, End::Aborted | End::Failed(_));
+        let estimate = match self.usual_output_tokens() {
+            Some(usual) if is_cut_short && self.request.api.is_some() => usual,
+            Some(_) | None => self.request.expected_output_tokens(),
         };
         let output = self.final_output_tokens(counts, end, estimate);
         if end == End::Completed && counts.output() > 0 {
