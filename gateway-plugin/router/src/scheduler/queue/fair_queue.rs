@@ -103,6 +103,8 @@ pub(crate) struct FairQueue {
     duplicates: BTreeMap<Ticket, usize>,
     /// The API keys' lifts. They last until the queue is empty.
     lifts: Lifts,
+    /// For each class, the API key with the most usage among those that arrived while none of the class was waiting.
+    incumbents: BTreeMap<i32, u64>,
     len: usize,
     needing_headroom: usize,
 }
@@ -135,6 +137,8 @@ struct Class {
     keys: BTreeSet<(QueueTime, u64)>,
     /// The virtual time towards which an arriving key is lifted.
     floor: QueueTime,
+    /// Whether `floor` covers the service from before the class began to wait.
+    has_initial_floor: bool,
     priorities: PriorityCounts,
 }
 
@@ -301,6 +305,7 @@ impl FairQueue {
         let class = first
             .filter(|first| first.priority >= tenant.priority_min)
             .map_or(tenant.priority_min, |first| first.priority_min);
+        self.follow_incumbent(class, tenant.id, &usage_of, now);
         if let Some(floor) = self.raise_floor(class) {
             self.lifts
                 .on_arrival(tenant.id, usage_of(tenant.id), floor, now);
@@ -312,6 +317,32 @@ impl FairQueue {
         {
             key.floor = key.floor.max(lightest);
             key.lifts.on_arrival(named, usage_of(named), key.floor, now);
+        }
+    }
+
+    /// Tracks a class's heaviest key while nobody waits, and starts the class's floor at that key's usage once somebody
+    /// does. Otherwise, a newcomer that is the first to wait would not be lifted, and would stall the key for having used
+    /// capacity that nobody else wanted.
+    fn follow_incumbent(
+        &mut self,
+        priority_min: i32,
+        arriving_key: u64,
+        usage_of: impl Fn(u64) -> f64,
+        now: QueueTime,
+    ) {
+        let Some(class) = self.classes.get_mut(&priority_min) else {
+            let incumbent = self.incumbents.entry(priority_min).or_insert(arriving_key);
+            if *incumbent != arriving_key && usage_of(*incumbent) < usage_of(arriving_key) {
+                *incumbent = arriving_key;
+            }
+            return;
+        };
+
+        if !class.has_initial_floor
+            && let Some(incumbent) = self.incumbents.get(&priority_min)
+        {
+            class.has_initial_floor = true;
+            class.floor = class.floor.max(virtual_time(usage_of(*incumbent), now));
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! The fair queue serves the tenant with the least recent usage. A newcomer has none, so it would stall all other tenants
 //! until it had caught up with them. As in the *counter lift* of [Virtual Token Counter](https://arxiv.org/abs/2401.00588),
-//! an arriving tenant is therefore raised to almost the usage of the lightest waiting one (I14).
+//! an arriving tenant is therefore raised to almost the usage of the lightest waiting one (I14). When a queue
+//! forms, the heaviest tenant that was served without waiting takes that role.
 //!
 //! Amounts are stored as [virtual times](virtual_time), so they decay without being updated.
 

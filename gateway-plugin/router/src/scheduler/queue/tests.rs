@@ -273,6 +273,23 @@ fn tenants_that_join_late_do_not_stall_the_first() {
 }
 
 #[test]
+fn a_newcomer_that_is_first_to_wait_does_not_stall_a_tenant_that_never_waited() {
+    let mut mesh = Mesh::new();
+    for _ in 0..100 {
+        mesh.join(0, request(A, 0, 0));
+        mesh.offer(1, &[0]);
+    }
+
+    (0..100).for_each(|_| mesh.join(0, request(B, 0, 0)));
+    (0..100).for_each(|_| mesh.join(0, request(A, 0, 0)));
+    let order = mesh.drain();
+
+    // The newcomer has a credit of about ten requests. After that, the two take turns.
+    let turns = order[..40].iter().filter(|index| **index >= 200).count();
+    assert!((13..=17).contains(&turns), "{order:?}");
+}
+
+#[test]
 fn a_refund_moves_a_waiting_tenant_forward() {
     let mut mesh = Mesh::new();
     mesh.join(0, request(A, 0, 0));
