@@ -6,7 +6,7 @@
 //! is embedded in the next prompt, so only prompts count as reusable.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -21,6 +21,8 @@ use crate::workload::{ClientRequest, RequestRole, Requests};
 
 /// Where a tar archive has the text `ustar`.
 const TAR_MAGIC_OFFSET: usize = 257;
+/// How much of a file is searched for the keys of a session.
+const HEAD_BYTES: u64 = 8 * 1024;
 /// The number of files between two progress messages.
 const PROGRESS_FILES: usize = 200;
 
@@ -97,7 +99,7 @@ pub(super) fn read_file(
             let entry = entry.map_err(unreadable)?;
             let name = path.join(entry.path().map_err(unreadable)?);
             if is_json_name(&name) {
-                add_file(&mut files, &name, BufReader::new(entry), options)?;
+                add_file(&mut files, &name, entry, options)?;
             }
         }
     } else {
@@ -130,19 +132,22 @@ fn io_error(path: &Path, error: io::Error) -> TraceError {
 fn add_file(
     files: &mut Files,
     path: &Path,
-    mut content: impl BufRead,
+    mut content: impl Read,
     options: ReadOptions<'_>,
 ) -> Result<(), TraceError> {
-    let head = content.fill_buf().map_err(|error| io_error(path, error))?;
-    if !is_session(head) {
+    // A single read is not enough, because a decompressor may return only a few bytes.
+    let mut head = Vec::new();
+    let mut limited = content.by_ref().take(HEAD_BYTES);
+    limited
+        .read_to_end(&mut head)
+        .map_err(|error| io_error(path, error))?;
+    if !is_session(&head) {
         return Ok(());
     }
-    if head.starts_with(BYTE_ORDER_MARK) {
-        content.consume(BYTE_ORDER_MARK.len());
-    }
+    let head = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&head);
 
     // The JSON parser reads byte by byte, which is fast only on a `BufReader`.
-    let sessions = serde_json::Deserializer::from_reader(BufReader::new(content))
+    let sessions = serde_json::Deserializer::from_reader(BufReader::new(head.chain(content)))
         .into_iter()
         .collect::<Result<_, _>>()
         .map_err(|error| TraceError::in_json_file(path, error))?;

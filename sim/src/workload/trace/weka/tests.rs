@@ -120,6 +120,23 @@ fn a_folder_and_its_archive_give_the_same_requests() {
 }
 
 #[test]
+fn a_short_read_does_not_drop_a_session_from_an_archive() {
+    let file = written(two_turns().to_string().as_bytes());
+    let mut archive = tar::Builder::new(Vec::new());
+    archive
+        .append_path_with_name(file.path(), "a.json")
+        .expect("an entry");
+    let archive = archive.into_inner().expect("an archive");
+
+    // The first read ends just after the entry's header of 512 bytes.
+    let content = BufReader::with_capacity(520, &archive[..]);
+    let options = ReadOptions::default();
+    let requests = read_file(Path::new("a.tar"), content, options, &mut Vec::new());
+
+    assert_eq!(requests.expect("a session").list.len(), 2);
+}
+
+#[test]
 fn errors_name_the_file_and_the_cause() {
     let valid = two_turns().to_string();
     let cases = [
