@@ -75,10 +75,6 @@ impl Description {
         autoscaler::check(&keys).map_err(locate)?;
         check_protocol_test(&keys, overrides).map_err(locate)?;
         check_zone_keys(&keys).map_err(locate)?;
-        if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
-            let problem = "--trace replays requests at their recorded times; set `workload.speed` or `workload.clients`";
-            return Err(locate(KeyError::new("workload.sessions", problem)));
-        }
 
         // The default load depends on the group sizes, and the engines in turn depend on the workloads' block size.
         let sizes = groups::group_sizes(&keys).map_err(locate)?;
@@ -91,6 +87,10 @@ impl Description {
             progress: overrides.progress,
         };
         let workloads = parse_workloads(keys.workload.as_ref(), context).map_err(locate)?;
+        if overrides.trace.is_some() && origin.is_overridden("workload.sessions") {
+            check_rate_is_used(&workloads[0]).map_err(locate)?;
+        }
+
         let block_tokens = groups::block_tokens(&keys, &workloads).map_err(locate)?;
         let (groups, engines) =
             groups::build_groups(&keys, &sizes, block_tokens, folder).map_err(locate)?;
@@ -439,6 +439,20 @@ fn check_zone_keys(keys: &Keys) -> Result<(), KeyError> {
         Some(index) => Err(KeyError::new(&format!("zone[{index}].lists"), problem)),
         None => Ok(()),
     }
+}
+
+/// Rejects `--set workload.sessions` if the trace from `--trace` would ignore it.
+fn check_rate_is_used(workload: &Traffic) -> Result<(), KeyError> {
+    let problem = match workload.arrivals {
+        Arrivals::Rate { .. } => return Ok(()),
+        Arrivals::Recorded { .. } => {
+            "--trace replays requests at their recorded times; set `workload.speed` or `workload.clients`"
+        }
+        Arrivals::Clients { .. } => {
+            "--trace replaces `workload.kind` and its rate; remove `kind`, or set `workload.clients`"
+        }
+    };
+    Err(KeyError::new("workload.sessions", problem))
 }
 
 const fn run_mode(keys: &Keys) -> RunMode {

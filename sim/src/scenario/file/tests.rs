@@ -208,6 +208,26 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
 }
 
 #[test]
+fn a_rate_for_sessions_without_start_times_is_never_ignored() {
+    let session = br#"{"block_size": 64, "requests": [{"t": 0, "in": 100, "hash_ids": [1]}]}"#;
+    let trace = crate::workload::lines::tests::written(session);
+    let settings = Setting::parse_all("workload.sessions=2/s").expect("a valid option");
+    let overrides = Overrides {
+        trace: Some(trace.path()),
+        settings: &settings,
+        ..Overrides::default()
+    };
+
+    let scenario = Scenario::parse("workers = 3", Path::new(""), overrides).expect("a scenario");
+    let arrivals = &scenario.plan.traffic()[0].arrivals;
+    assert_eq!(*arrivals, Arrivals::Rate { per_s: 2.0 });
+
+    let error = Scenario::parse("workload.kind = 'chat'", Path::new(""), overrides)
+        .expect_err("an unused rate");
+    assert!(error.to_string().contains("remove `kind`"), "{error}");
+}
+
+#[test]
 fn sessions_without_start_times_run_in_a_closed_loop_and_within_the_context_limit() {
     let folder = tempfile::tempdir().expect("a folder");
     for (name, tokens) in [("short.json", 100), ("long.json", 900)] {
