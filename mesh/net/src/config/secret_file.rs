@@ -319,6 +319,13 @@ fn read_private(path: &Path) -> Result<Vec<u8>, SecretError> {
     };
     let file = File::open(path).map_err(unreadable)?;
 
+    // Reading comes first, so that a directory is reported as such, and not with advice to change its mode.
+    let mut bytes = Vec::new();
+    (&file)
+        .take(FILE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
+
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt as _;
@@ -330,10 +337,6 @@ fn read_private(path: &Path) -> Result<Vec<u8>, SecretError> {
         }
     }
 
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX as u64 + 1)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
     Ok(bytes)
 }
 

@@ -116,8 +116,8 @@ fn errors_for_invalid_secret_files_contain_the_problem_and_the_solution() {
     let error = SecretFile::read(&dir.0.path().join("nowhere")).expect_err("missing");
     assert!(error.to_string().contains("does not exist"), "{error}");
     assert!(matches!(
-        SecretFile::read(dir.0.path()),
-        Err(SecretError::Unreadable { .. } | SecretError::Exposed { .. })
+        SecretFile::read(std::path::Path::new("/")),
+        Err(SecretError::Unreadable { .. })
     ));
 }
 
