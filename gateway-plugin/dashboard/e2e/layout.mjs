@@ -7,7 +7,7 @@ import { after, before, test } from 'node:test';
 import { serve } from '../tools/fake.mjs';
 import { PAGES, launch, layoutProblems, open, visit } from './browser.mjs';
 
-const WIDTHS = [1440, 820, 390];
+const WIDTHS = [1280, 820, 390];
 /** Panels are drawn only while they are near the viewport. */
 const HEIGHT = 5000;
 const SHOT_HEIGHT_MAX = 2400;
@@ -89,6 +89,32 @@ for (const [fleet, options] of Object.entries(FLEETS)) {
     }
   });
 }
+
+test('on a laptop, tables fit the window and show short names in full', async () => {
+  const fake = await serve(FLEETS['small-addresses']);
+  const { page, close } = await open(browser, fake.url, { width: 1280 });
+  try {
+    for (const name of ['workers', 'tenants', 'requests']) {
+      await visit(page, name);
+      await page.waitForSelector('.data td');
+      const clipped = await page.locator('.scroll, .data .id').evaluateAll((elements) =>
+        elements
+          .filter((element) => {
+            if (element.matches('.scroll')) return element.scrollWidth > element.clientWidth;
+
+            const range = document.createRange();
+            range.selectNodeContents(element);
+            return element.textContent.length <= 11 && range.getBoundingClientRect().width > element.offsetWidth + 1;
+          })
+          .map(({ textContent }) => textContent),
+      );
+      assert.deepEqual(clipped, [], name);
+    }
+  } finally {
+    await close();
+    fake.close();
+  }
+});
 
 test('the check finds each kind of problem', async () => {
   const page = await browser.newPage({ viewport: { width: 390, height: 400 } });
