@@ -116,6 +116,18 @@ test('on a laptop, tables fit the window and show short names in full', async ()
   }
 });
 
+test('an unreachable gateway does not push a lossy link out of the worst links', async () => {
+  const fake = await serve({ ...PARTITIONED, gateways: 16, path: lossyLink });
+  fake.freeze();
+  const { page, close } = await open(browser, `${fake.url}#/convergence`, { height: HEIGHT });
+  try {
+    assert.match(await page.locator('#links tbody tr').first().innerText(), /^gw-2 ↔ gw-3\s+145/);
+  } finally {
+    await close();
+    fake.close();
+  }
+});
+
 test('the check finds each kind of problem', async () => {
   const page = await browser.newPage({ viewport: { width: 390, height: 400 } });
   await page.setContent(`

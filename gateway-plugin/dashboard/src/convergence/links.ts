@@ -19,6 +19,7 @@ import {
   roundTrip,
   topology,
   works,
+  worstLinks,
   type Grade,
   type Link,
   type Topology,
@@ -98,7 +99,7 @@ export class Links extends Panel {
     if (this.filter.hidden) return links;
 
     const name = this.filter.value;
-    if (name === '') return links.slice(0, ROWS_MAX);
+    if (name === '') return worstLinks(links).slice(0, ROWS_MAX);
     return links.filter(({ one, other }) => one.gateway.name === name || other.gateway.name === name);
   }
 }

@@ -70,6 +70,12 @@ export function isUnreachable({ health }: GatewayView): boolean {
   return health.condition === 'unreachable';
 }
 
+/** Omits the links of unreachable gateways, which are all down and would crowd out the others, unless none remain. */
+export function worstLinks(links: Link[]): Link[] {
+  const reachable = links.filter(({ one, other }) => !isUnreachable(one.gateway) && !isUnreachable(other.gateway));
+  return reachable.length > 0 ? reachable : links;
+}
+
 /** Returns whether a link's round trip is longer than the distance between its gateways explains. */
 export function isSlow({ one, other, rtt_ms }: Link): boolean {
   const zones = [one.gateway.zone, other.gateway.zone];
