@@ -113,12 +113,30 @@ test('a page describes a partition once, and in one colour', async () => {
       assert.equal((await page.locator('main').innerText()).split('The mesh is partitioned').length, 2, name);
     }
 
+    // A border has the colour of its element's text, unless it has one of its own.
     const colours = await page
-      .locator('#verdict .word, .incident .severity, #gateways [data-word="partitioned"] .state, .matrix [data-mark]')
-      .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).color));
+      .locator('#verdict .word, .incident, #gateways [data-word="partitioned"] .state, .matrix [data-mark]')
+      .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).borderLeftColor));
     assert.equal(colours.length, 5);
     assert.equal(new Set(colours).size, 1);
   });
+});
+
+test('a warning about links that are down has the colour of those links', async () => {
+  for (const kind of ['gateway_silent', 'pair_cut']) {
+    const snapshots = recorded({ gateways: 4, workers: 6, seed: 7 });
+    for (const incident of snapshots.flatMap(({ incidents }) => incidents))
+      Object.assign(incident, { kind, severity: 'warning' });
+
+    await on({ snapshots }, {}, async (page) => {
+      await visit(page, 'convergence');
+      const colours = await page
+        .locator('.incident, .matrix [data-mark]')
+        .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).borderLeftColor));
+      assert.equal(colours.length, 3);
+      assert.equal(new Set(colours).size, 1, kind);
+    });
+  }
 });
 
 test('on a phone, tables show every value without scrolling sideways', async () => {

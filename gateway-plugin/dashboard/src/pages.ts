@@ -5,7 +5,7 @@ import { Links } from './convergence/links';
 import { MESH_CHARTS } from './convergence/measurements';
 import { attr, el, setText } from './dom';
 import { CHARTS, Chart, ChartLegend, type ChartSpec } from './overview/chart';
-import { Incidents } from './overview/incidents';
+import { Incidents, colourOf } from './overview/incidents';
 import { Models } from './overview/models';
 import { Verdicts, crashMessage } from './overview/verdicts';
 import type { Panel, Scene } from './panel';
@@ -90,11 +90,7 @@ export class Pages {
     this.verdicts.draw(scene, this.incidents.root.isConnected ? listed : []);
 
     attr(this.incidentBadge, 'hidden', incidents.length === 0 ? '' : null);
-    attr(
-      this.incidentBadge,
-      'data-word',
-      incidents.some(({ severity }) => severity === 'critical') ? 'critical' : 'warning',
-    );
+    attr(this.incidentBadge, 'data-word', colourOf(incidents));
     setText(this.incidentBadge, String(incidents.length));
     if (this.incidents.root.isConnected) this.incidents.draw(scene, listed, this.root.dataset['page'] === 'overview');
     if (this.chartLegend.root.isConnected && (isNew || this.isRevealed)) this.chartLegend.draw(scene);

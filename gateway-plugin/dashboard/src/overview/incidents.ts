@@ -6,6 +6,15 @@ import type { Scene } from '../panel';
 import type { Change, Incident } from '../snapshot';
 import { icon } from './card';
 
+/** Warnings about links that are down. Their severity says that they page nobody, but a link that is down is red. */
+const LINKS_DOWN = ['gateway_silent', 'pair_cut'];
+
+/** Returns the word that selects the colour for the worst of `incidents`. */
+export function colourOf(incidents: Pick<Incident, 'kind' | 'severity'>[]): string {
+  if (incidents.some(({ severity }) => severity === 'critical')) return 'critical';
+  return incidents.some(({ kind }) => LINKS_DOWN.includes(kind)) ? 'partitioned' : 'warning';
+}
+
 export class Incidents {
   private readonly title = el('h2', { id: 'incidents-title', 'aria-live': 'polite' });
   private readonly list = el('ol');
@@ -73,7 +82,7 @@ class IncidentRow {
 
     this.root = el(
       'li',
-      { class: 'incident', 'data-kind': kind, 'data-word': word },
+      { class: 'incident', 'data-kind': kind, 'data-word': colourOf([{ kind, severity }]) },
       el(
         'header',
         {},
