@@ -168,7 +168,7 @@ test('loss and delay between two other gateways are visible, and lasting loss be
     await where.waitFor({ timeout: 150_000 });
     assert.match(await where.innerText(), /^gw-2 ↔ gw-3 loses \d+ %$/);
     await page.locator('#events').scrollIntoViewIfNeeded();
-    await page.locator('#events li', { hasText: 'keeps losing packets' }).waitFor();
+    await page.locator('#events li', { hasText: /link_lossy started|keeps losing packets/ }).waitFor();
     await shot(page, 'lossy');
 
     const status = new Process('covey status', binary('covey'), ['status', '--admin', new URL(page.url()).host]);

@@ -107,7 +107,17 @@ test('on a phone, the first screen has both verdicts and the worst incident', as
 });
 
 test('a page describes a partition once, and in one colour', async () => {
-  await on({}, {}, async (page) => {
+  const snapshots = recorded({ gateways: 4, workers: 6, seed: 7 });
+  const { t_ms, events, incidents } = snapshots.find((snapshot) => snapshot.incidents.length > 0);
+  const text = `${incidents[0].what} (${incidents[0].where})`;
+  events.push({ t_ms, gateway: null, kind: 'incident', level: 'bad', text });
+
+  // Once the incident is over, only the event log describes it.
+  await on({ snapshots }, { hash: '#t=50' }, async (page) => {
+    assert.ok((await page.locator('#events').innerText()).includes(text));
+  });
+
+  await on({ snapshots }, {}, async (page) => {
     for (const name of ['overview', 'convergence']) {
       await visit(page, name);
       assert.equal((await page.locator('main').innerText()).split('The mesh is partitioned').length, 2, name);

@@ -21,6 +21,7 @@ export class Pages {
   private readonly verdicts = new Verdicts();
   private readonly incidents = new Incidents();
   private readonly chartLegend = new ChartLegend();
+  private readonly events: Events;
   private readonly panels: Panel[] = [];
   private readonly content: Record<PageName, HTMLElement[]>;
   private readonly incidentBadge = el('span', { class: 'count', title: 'Incidents', hidden: true });
@@ -41,7 +42,8 @@ export class Pages {
   ) {
     this.root.append(this.verdicts.root, timeBar, this.page);
 
-    const events = this.register(new Events(seek));
+    this.events = new Events(seek);
+    const events = this.register(this.events);
     const legend = this.chartLegend.root;
     const mesh = el('div', { class: 'mesh' }, this.register(new Links()), this.register(new Gateways(seek)));
 
@@ -88,6 +90,7 @@ export class Pages {
     const listed =
       this.root.dataset['page'] === 'convergence' ? incidents.filter(({ is_about_mesh }) => is_about_mesh) : incidents;
     this.verdicts.draw(scene, this.incidents.root.isConnected ? listed : []);
+    this.events.described = listed;
 
     attr(this.incidentBadge, 'hidden', incidents.length === 0 ? '' : null);
     attr(this.incidentBadge, 'data-word', colourOf(incidents));

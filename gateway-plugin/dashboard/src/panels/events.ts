@@ -1,8 +1,8 @@
 // The filterable event log. Clicking an event moves the time cursor to it.
-import { el, identifier, prose, setText } from '../dom';
+import { el, identifier, prose, setRich, setText } from '../dom';
 import { moment, pluralize } from '../format';
 import { Panel, type Scene } from '../panel';
-import type { EventView, Level } from '../snapshot';
+import type { EventView, Incident, Level } from '../snapshot';
 import type { Seek } from '../timepanel';
 
 const SHOWN_MAX = 250;
@@ -25,6 +25,10 @@ export class Events extends Panel {
   private scene: Scene | null = null;
   private drawnKey = '';
   private newestDrawn: EventView | undefined;
+  /** The elements that hold the texts of the listed incident events. */
+  private readonly incidentTexts = new Map<EventView, HTMLElement>();
+  /** The incidents that the page describes above the log. */
+  described: Incident[] = [];
 
   constructor(private readonly seek: Seek) {
     super(
@@ -63,6 +67,7 @@ export class Events extends Panel {
     this.newestDrawn = newest;
 
     const matches = events.filter(({ event }) => matchesFilter(event, query, this.level.value));
+    this.incidentTexts.clear();
     const items = matches
       .slice(-SHOWN_MAX)
       .map(({ event, index }) => this.createItem(event, store.entries[index]?.t_ms ?? event.t_ms, simulated));
@@ -71,8 +76,11 @@ export class Events extends Panel {
     return null;
   }
 
-  /** Tags each event as before, at or after the cursor, for the style sheet. */
+  /** Tags each event as before, at or after the cursor, and shortens those whose incident is active at the cursor. */
   override moveCursor({ entry }: Scene): void {
+    for (const [event, element] of this.incidentTexts)
+      setRich(element, withoutRepetition(event, this.described, entry.t_ms));
+
     for (const { dataset } of this.list.querySelectorAll('button')) {
       const t_ms = Number(dataset['t']);
       if (t_ms === entry.t_ms) dataset['at'] = 'now';
@@ -83,6 +91,9 @@ export class Events extends Panel {
   /** Creates an event's list item. `t_ms` is where a click moves the cursor to. */
   private createItem(event: EventView, t_ms: number, simulated: boolean): HTMLElement {
     const level = worstLevel([event]);
+    const what = el('span', { class: 'what' }, ...highlightGateway(event));
+    if (event.kind === 'incident') this.incidentTexts.set(event, what);
+
     return el(
       'li',
       {},
@@ -92,7 +103,7 @@ export class Events extends Panel {
         el('time', {}, moment(event.t_ms, simulated)),
         el('span', { class: 'level' }, SYMBOLS[level], el('span', { class: 'sr' }, level)),
         el('span', { class: 'kind' }, event.kind),
-        el('span', { class: 'what' }, ...highlightGateway(event)),
+        what,
       ),
     );
   }
@@ -106,6 +117,12 @@ function highlightGateway({ gateway, text }: EventView): (Node | string)[] {
   const start = text.indexOf(gateway);
   if (start < 0) return [name, ...prose(` ${text}`)];
   return [...prose(text.slice(0, start)), name, ...prose(text.slice(start + gateway.length))];
+}
+
+/** Returns an event's text, or only a pointer if it started an incident that is described in the same words at `now_ms`. */
+function withoutRepetition({ t_ms, text }: EventView, described: Incident[], now_ms: number): string {
+  const incident = described.find(({ what, since_ms }) => text.startsWith(what) && since_ms <= t_ms && t_ms <= now_ms);
+  return incident ? `\`${incident.kind}\` started: see the incident above` : text;
 }
 
 function describeMatches(matches: number, total: number): string {
