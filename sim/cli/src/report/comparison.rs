@@ -38,7 +38,7 @@ pub(super) fn report(
 ) -> Report {
     let methods: Vec<_> = comparison.methods.iter().collect();
     let first = methods[0];
-    let has_slo = scenario.has_slo();
+    let has_slo = scenario.has_slo;
     let is_about_mesh = mesh_summary.is_some();
 
     let mut problems = Vec::from_iter(describe_silence(first));

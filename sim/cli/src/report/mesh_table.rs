@@ -96,7 +96,7 @@ impl Layout {
             subjects: Vec::new(),
             baselines: Vec::new(),
             has_requests,
-            has_slo: points.iter().any(|point| point.scenario.has_slo()),
+            has_slo: points.iter().any(|point| point.scenario.has_slo),
             has_undelivered: false,
             has_saturation: false,
         };

@@ -174,7 +174,7 @@ fn warmup_advice(scenario: &Scenario) -> &'static str {
 pub(super) fn legend(scenario: &Scenario, shows_goodput: bool) -> Vec<String> {
     let mut legend = Vec::new();
     if shows_goodput {
-        let slo = if scenario.has_slo() {
+        let slo = if scenario.has_slo {
             "SLO"
         } else {
             "default SLO"

@@ -65,7 +65,7 @@ pub(super) fn report(
     points: &[SweepPoint<Comparison>],
     mesh_summary: Option<Vec<String>>,
 ) -> Report {
-    let has_slo = points.iter().any(|point| point.scenario.has_slo());
+    let has_slo = points.iter().any(|point| point.scenario.has_slo);
     let is_about_mesh = mesh_summary.is_some();
     let metrics = request_metrics(has_slo);
 

@@ -157,7 +157,8 @@ fn a_network_sweep_leads_with_a_row_per_value_and_claims_no_slo() {
         );
     }
 
-    let (_, report) = run(&format!("{text}\nslo.ttft = '5s'"), &[sweep]);
+    // An SLO counts as set even if it equals the default.
+    let (_, report) = run(&format!("{text}\nslo.target = '90%'"), &[sweep]);
     assert!(report.starts_with("With covey, the SLO is met"), "{report}");
 }
 

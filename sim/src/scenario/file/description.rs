@@ -260,6 +260,7 @@ impl Description {
             faults: schedule.timeline.windows,
             has_network_settings: keys.network != NetworkKeys::default(),
             slo: keys.slo.into(),
+            has_slo: keys.slo.is_set(),
             expectations: keys.expect.parse(quick_scale, &self.workloads)?,
             engines: self.engines.clone(),
             notes,

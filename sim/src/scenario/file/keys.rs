@@ -615,6 +615,16 @@ pub(super) struct SloKeys {
     pub(super) target: Option<Fraction>,
 }
 
+impl SloKeys {
+    /// Returns whether any key is set, even to its default value.
+    pub(super) const fn is_set(self) -> bool {
+        self.ttft.is_some()
+            || self.ttft_per_1000_tokens.is_some()
+            || self.tpot.is_some()
+            || self.target.is_some()
+    }
+}
+
 impl From<SloKeys> for covey_router::Slo {
     fn from(keys: SloKeys) -> Self {
         let to_duration = |time: Time| std::time::Duration::from_micros(time.us);

@@ -90,6 +90,8 @@ pub struct Scenario {
     pub has_network_settings: bool,
     /// The SLO against which goodput is measured.
     pub slo: Slo,
+    /// Whether the file sets any key of the SLO. The default is so lenient that meeting it says little.
+    pub has_slo: bool,
     /// Expected results of the first method.
     pub expectations: Vec<Expectation>,
     /// The source and accuracy of each worker group's engine.
@@ -111,12 +113,6 @@ impl Scenario {
     #[must_use]
     pub fn is_checked(&self) -> bool {
         self.checks > Checks::Off
-    }
-
-    /// Returns whether the file sets its own SLO. The default is so lenient that meeting it says little.
-    #[must_use]
-    pub fn has_slo(&self) -> bool {
-        self.slo != Slo::default()
     }
 
     /// Returns when a fault is active, in seconds on the scenario file's timeline.
