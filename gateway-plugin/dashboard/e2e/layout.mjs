@@ -121,7 +121,9 @@ test('an unreachable gateway does not push a lossy link out of the worst links',
   fake.freeze();
   const { page, close } = await open(browser, `${fake.url}#/convergence`, { height: HEIGHT });
   try {
-    assert.match(await page.locator('#links tbody tr').first().innerText(), /^gw-2 ↔ gw-3\s+145/);
+    const [first, second] = await page.locator('#links tbody tr').allInnerTexts();
+    assert.match(first, /^gw-2 ↔ gw-3\s+145/);
+    assert.match(second, /Down$/);
   } finally {
     await close();
     fake.close();

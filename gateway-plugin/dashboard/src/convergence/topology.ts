@@ -70,10 +70,11 @@ export function isUnreachable({ health }: GatewayView): boolean {
   return health.condition === 'unreachable';
 }
 
-/** Omits the links of unreachable gateways, which are all down and would crowd out the others, unless none remain. */
+/** Moves the bad links between reachable gateways to the front, because an unreachable one's would crowd them out. */
 export function worstLinks(links: Link[]): Link[] {
-  const reachable = links.filter(({ one, other }) => !isUnreachable(one.gateway) && !isUnreachable(other.gateway));
-  return reachable.length > 0 ? reachable : links;
+  const isNotable = ({ one, other, grade }: Link): boolean =>
+    grade !== 'healthy' && !isUnreachable(one.gateway) && !isUnreachable(other.gateway);
+  return [...links.filter(isNotable), ...links.filter((link) => !isNotable(link))];
 }
 
 /** Returns whether a link's round trip is longer than the distance between its gateways explains. */
