@@ -178,8 +178,8 @@ fn describe_problems(points: &[SweepPoint<Comparison>]) -> Vec<String> {
     if !saturation.is_empty() {
         problems.extend(saturation);
         problems.push(
-            "On saturated links, real gateways declare a partition and do about as well as without the mesh, \
-             whereas the simulated mesh does worse."
+            "If updates queue for seconds, real gateways declare a partition and do about as well as without the mesh, \
+             whereas the simulated mesh can do worse."
                 .to_owned(),
         );
     }
@@ -218,7 +218,7 @@ fn describe_saturation(method: &MethodResults) -> Option<String> {
         Window::BeforeFaults | Window::WholeRun => String::new(),
     };
     Some(format!(
-        "With {}, links are saturated{when}: the mesh needs more bandwidth than they have.",
+        "With {}, links are saturated{when}: updates have to queue for bandwidth.",
         method.method
     ))
 }
