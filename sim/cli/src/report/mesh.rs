@@ -130,6 +130,12 @@ pub(super) fn summarize(points: &[SweepPoint<Comparison>]) -> Vec<String> {
             "The follow-up hit rate is {during} during the worst fault{before}."
         ));
     }
+
+    // Faults of workers hardly disturb the mesh, so the hit rate is the better headline.
+    let mut faults = points.iter().flat_map(|point| &point.scenario.faults);
+    if !faults.any(|fault| fault.affects_mesh) {
+        sentences.reverse();
+    }
     sentences
 }
 

@@ -178,6 +178,15 @@ fn a_sweep_over_a_fault_shows_each_window_of_that_fault() {
 }
 
 #[test]
+fn a_worker_fault_is_not_headlined_by_the_convergence_of_the_mesh() {
+    let fault = "fault = [{ kill = 'w0', at = '5s', for = '5s' }]";
+    let text = format!("{CALM}compare = ['covey']\nnetwork.delay = '40ms'\n{fault}");
+    let (_, report) = run(&text, &[]);
+
+    assert!(report.starts_with("The follow-up hit rate is"), "{report}");
+}
+
+#[test]
 fn only_saturated_links_are_called_saturated() {
     let text = format!("{CALM}compare = ['covey']");
     let (_, report) = run(&text, &["--set=network.bandwidth=40kbit/s,10Mbit/s"]);
