@@ -134,8 +134,9 @@ fn simulate(
     let mut points = Vec::new();
     let mut explanation = String::new();
     for (settings, Selected { scenario, .. }) in scenarios {
-        for setting in &settings {
-            print_stderr(&format!("simulating {setting}"));
+        if !settings.is_empty() {
+            let labels: Vec<_> = settings.iter().map(ToString::to_string).collect();
+            print_stderr(&format!("simulating {}", labels.join(" ")));
         }
         let results = run_comparison(args, &scenario, recording)?;
 
