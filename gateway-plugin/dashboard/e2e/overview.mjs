@@ -107,18 +107,46 @@ test('on a phone, the first screen has both verdicts and the worst incident', as
 });
 
 test('a page describes a partition once, and in one colour', async () => {
-  await on({}, {}, async (page) => {
+  const snapshots = recorded({ gateways: 4, workers: 6, seed: 7 });
+  const { t_ms, events, incidents } = snapshots.find((snapshot) => snapshot.incidents.length > 0);
+  const text = `${incidents[0].what} (${incidents[0].where})`;
+  events.push({ t_ms, gateway: null, kind: 'incident', level: 'bad', text });
+
+  // Once the incident is over, only the event log describes it.
+  await on({ snapshots }, { hash: '#t=50' }, async (page) => {
+    assert.ok((await page.locator('#events').innerText()).includes(text));
+  });
+
+  await on({ snapshots }, {}, async (page) => {
     for (const name of ['overview', 'convergence']) {
       await visit(page, name);
       assert.equal((await page.locator('main').innerText()).split('The mesh is partitioned').length, 2, name);
     }
 
+    // A border has the colour of its element's text, unless it has one of its own.
     const colours = await page
-      .locator('#verdict .word, .incident .severity, #gateways [data-word="partitioned"] .state, .matrix [data-mark]')
-      .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).color));
+      .locator('#verdict .word, .incident, #gateways [data-word="partitioned"] .state, .matrix [data-mark]')
+      .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).borderLeftColor));
     assert.equal(colours.length, 5);
     assert.equal(new Set(colours).size, 1);
   });
+});
+
+test('a warning about links that are down has the colour of those links', async () => {
+  for (const kind of ['gateway_silent', 'pair_cut']) {
+    const snapshots = recorded({ gateways: 4, workers: 6, seed: 7 });
+    for (const incident of snapshots.flatMap(({ incidents }) => incidents))
+      Object.assign(incident, { kind, severity: 'warning' });
+
+    await on({ snapshots }, {}, async (page) => {
+      await visit(page, 'convergence');
+      const colours = await page
+        .locator('.incident, .matrix [data-mark]')
+        .evaluateAll((elements) => elements.map((element) => getComputedStyle(element).borderLeftColor));
+      assert.equal(colours.length, 3);
+      assert.equal(new Set(colours).size, 1, kind);
+    });
+  }
 });
 
 test('on a phone, tables show every value without scrolling sideways', async () => {

@@ -70,6 +70,13 @@ export function isUnreachable({ health }: GatewayView): boolean {
   return health.condition === 'unreachable';
 }
 
+/** Moves the bad links between reachable gateways to the front, because an unreachable one's would crowd them out. */
+export function worstLinks(links: Link[]): Link[] {
+  const isNotable = ({ one, other, grade }: Link): boolean =>
+    grade !== 'healthy' && !isUnreachable(one.gateway) && !isUnreachable(other.gateway);
+  return [...links.filter(isNotable), ...links.filter((link) => !isNotable(link))];
+}
+
 /** Returns whether a link's round trip is longer than the distance between its gateways explains. */
 export function isSlow({ one, other, rtt_ms }: Link): boolean {
   const zones = [one.gateway.zone, other.gateway.zone];

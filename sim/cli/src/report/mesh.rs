@@ -130,6 +130,12 @@ pub(super) fn summarize(points: &[SweepPoint<Comparison>]) -> Vec<String> {
             "The follow-up hit rate is {during} during the worst fault{before}."
         ));
     }
+
+    // Faults of workers hardly disturb the mesh, so the hit rate is the better headline.
+    let mut faults = points.iter().flat_map(|point| &point.scenario.faults);
+    if !faults.any(|fault| fault.affects_mesh) {
+        sentences.reverse();
+    }
     sentences
 }
 
@@ -178,8 +184,8 @@ fn describe_problems(points: &[SweepPoint<Comparison>]) -> Vec<String> {
     if !saturation.is_empty() {
         problems.extend(saturation);
         problems.push(
-            "On saturated links, real gateways declare a partition and do about as well as without the mesh, \
-             whereas the simulated mesh does worse."
+            "If updates queue for seconds, real gateways declare a partition and do about as well as without the mesh, \
+             whereas the simulated mesh can do worse."
                 .to_owned(),
         );
     }
@@ -218,7 +224,7 @@ fn describe_saturation(method: &MethodResults) -> Option<String> {
         Window::BeforeFaults | Window::WholeRun => String::new(),
     };
     Some(format!(
-        "With {}, links are saturated{when}: the mesh needs more bandwidth than they have.",
+        "With {}, links are saturated{when}: updates have to queue for bandwidth.",
         method.method
     ))
 }

@@ -157,7 +157,8 @@ fn a_network_sweep_leads_with_a_row_per_value_and_claims_no_slo() {
         );
     }
 
-    let (_, report) = run(&format!("{text}\nslo.ttft = '5s'"), &[sweep]);
+    // An SLO counts as set even if it equals the default.
+    let (_, report) = run(&format!("{text}\nslo.target = '90%'"), &[sweep]);
     assert!(report.starts_with("With covey, the SLO is met"), "{report}");
 }
 
@@ -174,6 +175,15 @@ fn a_sweep_over_a_fault_shows_each_window_of_that_fault() {
             assert!(report.contains(&format!("{name}, {window}")), "{report}");
         }
     }
+}
+
+#[test]
+fn a_worker_fault_is_not_headlined_by_the_convergence_of_the_mesh() {
+    let fault = "fault = [{ kill = 'w0', at = '5s', for = '5s' }]";
+    let text = format!("{CALM}compare = ['covey']\nnetwork.delay = '40ms'\n{fault}");
+    let (_, report) = run(&text, &[]);
+
+    assert!(report.starts_with("The follow-up hit rate is"), "{report}");
 }
 
 #[test]
