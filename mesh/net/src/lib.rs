@@ -25,12 +25,12 @@ mod tests;
 mod transport;
 
 pub use authentication::key_derivation::derive_hash_key;
+pub use authentication::secret_file::{
+    InvalidContents, RotationError, RotationStep, SecretError, SecretFile,
+};
 pub use authentication::secrets::Secrets;
 pub use authentication::wire_versions::WireVersions;
-pub use config::secret_file::{
-    ACCEPTED_SECRETS_MAX, InvalidContents, RotationError, RotationStep, SECRET_BYTES_MIN,
-    SecretError, SecretFile,
-};
+pub use config::limits::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN};
 pub use config::start_error::StartError;
 pub use config::{Advertise, MeshConfig, NetConfig, StateConfig};
 pub use discovery::addresses::{AddressProblem, Addresses, PeerAddress};

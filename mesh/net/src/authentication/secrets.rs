@@ -7,7 +7,7 @@ use ring::hmac;
 
 use crate::authentication::identity::MeshCa;
 use crate::authentication::key_derivation::derive;
-use crate::config::secret_file::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN};
+use crate::config::limits::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN};
 use crate::config::start_error::StartError;
 
 /// A gateway's presented and accepted secrets. `Debug` shows only their fingerprints.

@@ -1,9 +1,8 @@
 //! The settings for starting a mesh member.
 //!
-//! Start at [`MeshConfig`]. [`secret_file`] loads the shared secret, and [`start_error`] lists what can be wrong with the
-//! settings.
+//! Start at [`MeshConfig`]. [`start_error`] lists what can be wrong with the settings.
 
-pub(crate) mod secret_file;
+pub(crate) mod limits;
 pub(crate) mod start_error;
 
 use std::time::Duration;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use covey_mesh::net_config::InvalidSeed;
 
-use crate::config::secret_file::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN};
+use crate::config::limits::{ACCEPTED_SECRETS_MAX, SECRET_BYTES_MIN};
 
 /// Why a mesh member failed to start. No thread is left running.
 #[derive(Debug, thiserror::Error)]

@@ -12,7 +12,7 @@ use super::run;
 use super::world::World;
 use crate::Secrets;
 use crate::authentication::key_derivation::derive_hash_key_bytes;
-use crate::config::secret_file::to_hex;
+use crate::authentication::secret_file::to_hex;
 
 const SOON: Duration = Duration::from_secs(10);
 const NEXT_SECRET: &str = "the next secret, which must stay out of the log";

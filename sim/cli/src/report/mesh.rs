@@ -7,7 +7,7 @@ use covey_simulator::scenario::file::{FAULT_RECOVERY_MS, Metric, Scenario, to_fi
 use covey_simulator::world::WireBytes;
 
 use super::format::{byte_rate, count, delay, or_dash, percent, range, time};
-use super::mesh_table::{self, Window, subject_label, subjects};
+use super::mesh_table::{self, Window, lowest_hit_rate, slowest_p99_s, subject_label, subjects};
 use super::sweep::{SweepPoint, describe_points};
 use super::table::{Column, Table};
 use super::{Report, mesh_charts};
@@ -137,35 +137,6 @@ pub(super) fn summarize(points: &[SweepPoint<Comparison>]) -> Vec<String> {
         sentences.reverse();
     }
     sentences
-}
-
-/// Returns the follow-up hit rate during the worst fault, or that of the whole run if it has no faults.
-pub(super) fn lowest_hit_rate(results: &Results) -> Option<f64> {
-    if results.faults.is_empty() {
-        return results.whole.followup_cache_hit_rate;
-    }
-
-    let faults = results.faults.iter();
-    faults
-        .filter_map(|fault| fault.during.followup_cache_hit_rate)
-        .reduce(f64::min)
-}
-
-/// Returns the p99 propagation delay during the worst fault, or that of the whole run if it has no faults. The delay is
-/// infinite if too few updates arrived, and `None` if there were none.
-pub(super) fn slowest_p99_s(results: &Results) -> Option<f64> {
-    let mesh = results.mesh.as_ref()?;
-    let periods = if mesh.faults.is_empty() {
-        std::slice::from_ref(&mesh.whole)
-    } else {
-        &mesh.faults
-    };
-
-    periods
-        .iter()
-        .filter(|period| period.deliveries > 0.0)
-        .map(|period| period.propagation_p99_s.unwrap_or(f64::INFINITY))
-        .reduce(f64::max)
 }
 
 /// Says which meshes never converged, and which links were saturated.

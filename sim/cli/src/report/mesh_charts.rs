@@ -10,7 +10,7 @@ use covey_simulator::world::WireBytes;
 
 use super::chart::{Axis, Chart, ChartSection, Line};
 use super::format::{byte_rate, delay, percent, time};
-use super::mesh::{lowest_hit_rate, slowest_p99_s};
+use super::mesh_table::{lowest_hit_rate, slowest_p99_s};
 use super::sweep::{self, SweepPoint};
 
 /// With more gateways than this, their lines are gray and have no names.

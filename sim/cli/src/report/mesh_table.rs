@@ -285,3 +285,32 @@ fn undelivered_share(period: &MeshPeriod) -> String {
     }
     percent(share)
 }
+
+/// Returns the follow-up hit rate during the worst fault, or that of the whole run if it has no faults.
+pub(super) fn lowest_hit_rate(results: &Results) -> Option<f64> {
+    if results.faults.is_empty() {
+        return results.whole.followup_cache_hit_rate;
+    }
+
+    let faults = results.faults.iter();
+    faults
+        .filter_map(|fault| fault.during.followup_cache_hit_rate)
+        .reduce(f64::min)
+}
+
+/// Returns the p99 propagation delay during the worst fault, or that of the whole run if it has no faults. The delay is
+/// infinite if too few updates arrived, and `None` if there were none.
+pub(super) fn slowest_p99_s(results: &Results) -> Option<f64> {
+    let mesh = results.mesh.as_ref()?;
+    let periods = if mesh.faults.is_empty() {
+        std::slice::from_ref(&mesh.whole)
+    } else {
+        &mesh.faults
+    };
+
+    periods
+        .iter()
+        .filter(|period| period.deliveries > 0.0)
+        .map(|period| period.propagation_p99_s.unwrap_or(f64::INFINITY))
+        .reduce(f64::max)
+}

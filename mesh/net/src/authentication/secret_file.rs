@@ -24,13 +24,10 @@ use serde::Deserialize;
 
 use crate::authentication::key_derivation::derive_hash_key_bytes;
 use crate::authentication::secrets::Secrets;
+use crate::config::limits::SECRET_BYTES_MIN;
 use crate::config::start_error::StartError;
 use crate::platform::clock::fill_random;
 
-/// The minimum length of a secret.
-pub const SECRET_BYTES_MIN: usize = 32;
-/// How many secrets a gateway can accept besides its own. Each one adds a signature check to the handshake.
-pub const ACCEPTED_SECRETS_MAX: usize = 4;
 /// The maximum size of a secret file. Anything larger is probably the wrong file.
 const FILE_BYTES_MAX: usize = 4_096;
 
