@@ -18,10 +18,7 @@ STRICT_HASHING = ["tuning.uncached_weight=10000", "tuning.fallback_factor=10000"
 CHAT_SCENARIO = "benchmarks/published-chat.toml"
 # Each experiment has a scenario, its settings, and the shared index tier's results from smg-project/smg#2438.
 PUBLISHED_EXPERIMENTS = {
-    **{
-        f"Agents, {count} gateway{'s' * (count > 1)}": (HIT_RATE_SCENARIO, [f"gateways={count}"], "95 % hits")
-        for count in GATEWAYS
-    },
+    "Agents, 8 gateways": (HIT_RATE_SCENARIO, ["gateways=8"], "95 % hits"),
     "Chat, 30 sessions/s": (CHAT_SCENARIO, ["workload.sessions=30/s"], "94 % hits, 98 % same worker"),
     "Chat, 61 sessions/s": (CHAT_SCENARIO, [], "87 to 88 % hits, variation 0.045"),
     "Chat, 90 sessions/s": (CHAT_SCENARIO, ["workload.sessions=90/s"], ""),
