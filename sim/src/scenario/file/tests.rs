@@ -686,11 +686,12 @@ fn the_documentation_has_each_key_with_its_default() {
             } else {
                 ""
             };
-            assert_eq!(
-                parse(&format!("{key} = {default}")),
-                parse(without_key),
-                "{key}"
-            );
+            // Any key of the SLO makes the report show goodput.
+            let expected = parse(without_key).map(|scenario| Scenario {
+                has_slo: key.starts_with("slo."),
+                ..scenario
+            });
+            assert_eq!(parse(&format!("{key} = {default}")), expected, "{key}");
         }
     }
     let tables = [
