@@ -199,7 +199,7 @@ def readme_overload(simulator):
     comparison = compare_agents(simulator, OVERLOAD_AGENTS)
 
     columns = {
-        "Requests per second": lambda run: f"{run[THROUGHPUT]:.1f}",
+        "Requests per second": lambda run: f"{run[THROUGHPUT]:#.3g}",
         "Median time to first token": lambda run: duration(run["ttft_median_s"]),
         "p99": lambda run: duration(run["ttft_p99_s"]),
         "Median time to finish a task": COLUMNS["Task time"],

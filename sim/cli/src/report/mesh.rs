@@ -8,7 +8,7 @@ use covey_simulator::world::WireBytes;
 
 use super::format::{byte_rate, count, delay, or_dash, percent, range, time};
 use super::mesh_table::{self, Window, lowest_hit_rate, slowest_p99_s, subject_label, subjects};
-use super::sweep::{SweepPoint, describe_points};
+use super::sweep_point::{SweepPoint, describe_points};
 use super::table::{Column, Table};
 use super::{Report, mesh_charts};
 

@@ -11,7 +11,7 @@ use covey_simulator::world::WireBytes;
 use super::chart::{Axis, Chart, ChartSection, Line};
 use super::format::{byte_rate, delay, percent, time};
 use super::mesh_table::{lowest_hit_rate, slowest_p99_s};
-use super::sweep::{self, SweepPoint};
+use super::sweep_point::{self, SweepPoint};
 
 /// With more gateways than this, their lines are gray and have no names.
 const NAMED_GATEWAYS_MAX: usize = 6;
@@ -23,7 +23,7 @@ const TRAFFIC_SAMPLES: usize = 4;
 /// Plots the results across a sweep. With faults, the hit rate and the delay are those of the worst one.
 pub(super) fn across_sweep(points: &[SweepPoint<Comparison>]) -> ChartSection {
     let chart = |title: &str, format: fn(f64) -> String, value: fn(&Results) -> Option<f64>| {
-        sweep::chart(title, points, format, |comparison| {
+        sweep_point::chart(title, points, format, |comparison| {
             let mut values = Vec::new();
             for results in &comparison.methods {
                 if let Some(y) = value(&results.mean) {

@@ -9,7 +9,7 @@ use covey_simulator::scenario::file::Scenario;
 
 use super::format::{NEVER, byte_rate, delay, or_dash, percent, time};
 use super::scenario::fault_label;
-use super::sweep::SweepPoint;
+use super::sweep_point::SweepPoint;
 use super::table::{Column, Row, Table};
 
 /// A period counts as saturated if updates queued for bandwidth during this fraction of it.

@@ -13,6 +13,7 @@ mod mesh_table;
 mod scenario;
 mod sizing;
 mod sweep;
+mod sweep_point;
 mod table;
 mod tasks;
 mod zones;
@@ -26,8 +27,8 @@ use chart::ChartSection;
 pub(crate) use checks::describe_trace;
 pub(crate) use format::time;
 pub(crate) use sizing::sizing_report;
-pub(crate) use sweep::SweepPoint;
-use sweep::describe_points;
+pub(crate) use sweep_point::SweepPoint;
+use sweep_point::describe_points;
 use table::Table;
 
 /// A conclusion, followed by the tables and charts that support it.

@@ -13,7 +13,8 @@ use covey_simulator::scenario::file::Scenario;
 
 use super::chart::ChartSection;
 use super::format::{count, percent, pluralize};
-use super::sweep::{self, SweepPoint};
+use super::sweep;
+use super::sweep_point::{self, SweepPoint};
 use super::table::{Table, request_metrics};
 use super::{Report, comparison, scenario};
 
@@ -156,7 +157,7 @@ fn sweep_overview(points: &[SweepPoint<Vec<Sizing>>], goal: Goal<'_>) -> Report 
         Goal::Load => "Capacity, requests/s",
         Goal::Workers(_) => "Workers",
     };
-    let chart = sweep::chart(title, points, count, |sizings| {
+    let chart = sweep_point::chart(title, points, count, |sizings| {
         sizings
             .iter()
             .filter_map(|sizing| {
