@@ -1,7 +1,7 @@
 //! [`Fleet`]: three gateway processes in front of engine models, with constant load and a monitor of their verdicts.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
