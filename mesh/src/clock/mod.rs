@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use covey_crdt::id::GatewayName;
+use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::mutant;
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
@@ -72,12 +72,14 @@ impl ClockReport {
 }
 
 /// A peer's latest report.
-#[derive(Clone, Copy, Debug)]
-struct Reading {
-    report: ClockReport,
-    received_at: MonoTime,
+#[derive(Clone, Debug)]
+pub(crate) struct Reading {
+    pub(crate) name: GatewayName,
+    pub(crate) has_joined: bool,
+    pub(crate) report: ClockReport,
+    pub(crate) received_at: MonoTime,
     /// The peer wrote the report at most this long before it was received.
-    rtt: Duration,
+    pub(crate) rtt: Duration,
 }
 
 impl Reading {
@@ -107,6 +109,14 @@ struct Vote {
     uncertainty: Duration,
 }
 
+/// A gateway whose vote counts if no other gateway has a better source.
+#[derive(Clone, Copy, Debug)]
+struct Voter {
+    vote: Vote,
+    source: Source,
+    has_joined: bool,
+}
+
 /// A gateway's mesh time, and its readings of its peers' clocks.
 #[derive(Clone, Debug)]
 pub(crate) struct MeshClock {
@@ -121,8 +131,8 @@ pub(crate) struct MeshClock {
     seniority: Seniority,
     seniority_at: MonoTime,
     /// The readings outlive their links for a few seconds, so that the order in which links break and return does not
-    /// decide the vote. They are kept by name, or a gateway that restarts would vote under two replica IDs.
-    readings: BTreeMap<GatewayName, Reading>,
+    /// decide the vote.
+    readings: BTreeMap<ReplicaId, Reading>,
 }
 
 impl MeshClock {
@@ -172,30 +182,26 @@ impl MeshClock {
         }
     }
 
-    /// Records a report that `peer` wrote at most `rtt` ago. Returns whether the peer has a different time.
-    pub(crate) fn record(
-        &mut self,
-        now: MonoTime,
-        peer: GatewayName,
-        report: ClockReport,
-        rtt: Duration,
-    ) -> bool {
-        let reading = Reading {
-            report,
-            received_at: now,
-            rtt,
-        };
-        self.readings.insert(peer, reading);
+    /// Records a reading of `peer`'s clock. Returns whether the peer has a different time.
+    pub(crate) fn record(&mut self, peer: ReplicaId, reading: Reading) -> bool {
+        let has_other_time =
+            |reading: &Reading| !is_within_tolerance(reading.lead_us(self.offset_us));
 
-        !is_within_tolerance(reading.lead_us(self.offset_us))
+        // Another reading with this name is either from before a restart, or from a gateway that was given the same
+        // name (R9). There is no telling which, so it may support the local time, but must not help to outvote it.
+        self.readings
+            .retain(|_, other| other.name != reading.name || !has_other_time(other));
+
+        let peer_has_other_time = has_other_time(&reading);
+        self.readings.insert(peer, reading);
+        peer_has_other_time
     }
 
     /// Moves the time to the median of the votes. Returns the step in milliseconds if it exceeds the tolerance, which
     /// means that this gateway has adopted another side's time.
     pub(crate) fn follow_median(&mut self, now: MonoTime) -> Option<i64> {
         self.readings.retain(|_, reading| reading.is_valid(now));
-        let source = self.best_source();
-        let mut votes = self.votes(now, source);
+        let (source, mut votes) = best_votes(&self.voters(now));
         let winner = median(&mut votes, source);
         let is_other_side = !is_within_tolerance(winner.lead_us);
 
@@ -236,28 +242,35 @@ impl MeshClock {
         sources.fold(self.source, Ord::max)
     }
 
-    /// Returns the votes of the gateways that have the best source. There is at least one.
-    fn votes(&self, now: MonoTime, best_source: Source) -> Vec<Vote> {
-        let mut votes = Vec::with_capacity(self.readings.len() + 1);
+    /// Returns this gateway and the peers that have a reading.
+    fn voters(&self, now: MonoTime) -> Vec<Voter> {
+        let mut voters = Vec::with_capacity(self.readings.len() + 1);
         for reading in self.readings.values() {
-            if reading.report.source == best_source {
-                votes.push(Vote {
+            voters.push(Voter {
+                vote: Vote {
                     lead_us: reading.lead_us(self.offset_us),
                     seniority: reading.report.seniority,
                     uncertainty: reading.rtt,
-                });
-            }
-        }
-
-        let abstains = mutant::is_active("median-without-self") && !votes.is_empty();
-        if self.source == best_source && !abstains {
-            votes.push(Vote {
-                lead_us: self.reported_offset_us() - self.offset_us,
-                seniority: self.seniority(now),
-                uncertainty: Duration::ZERO,
+                },
+                source: reading.report.source,
+                has_joined: reading.has_joined,
             });
         }
-        votes
+
+        let abstains = mutant::is_active("median-without-self")
+            && voters.iter().any(|peer| peer.source >= self.source);
+        if !abstains {
+            voters.push(Voter {
+                vote: Vote {
+                    lead_us: self.reported_offset_us() - self.offset_us,
+                    seniority: self.seniority(now),
+                    uncertainty: Duration::ZERO,
+                },
+                source: self.source,
+                has_joined: self.has_joined,
+            });
+        }
+        voters
     }
 
     fn reported_offset_us(&self) -> i128 {
@@ -284,9 +297,9 @@ impl MeshClock {
         &self,
         now: MonoTime,
         wall: WallMs,
-        peer: &GatewayName,
+        peer: ReplicaId,
     ) -> Option<i64> {
-        let reading = self.readings.get(peer)?;
+        let reading = self.readings.get(&peer)?;
         if !reading.is_valid(now) {
             return None;
         }
@@ -300,7 +313,7 @@ impl MeshClock {
     pub(crate) fn wall_ahead_ms(&self, now: MonoTime, wall: WallMs) -> Option<i64> {
         let peers = self.readings.keys();
         let mut leads_ms: Vec<i64> = peers
-            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, peer))
+            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, *peer))
             .collect();
         if leads_ms.is_empty() {
             return None;
@@ -313,6 +326,40 @@ impl MeshClock {
         let middle = &leads_ms[(leads_ms.len() - 1) / 2..=leads_ms.len() / 2];
         let median_ms = middle.iter().min_by_key(|ms| ms.abs_diff(mesh_lead_ms))?;
         Some(median_ms.saturating_neg())
+    }
+}
+
+/// Returns the best source among at least one voter, and the votes of those that have it.
+fn best_votes(voters: &[Voter]) -> (Source, Vec<Vote>) {
+    let mut best_source = Source::Wall;
+    let mut votes = Vec::with_capacity(voters.len());
+    for voter in voters {
+        let source = current_source(voter, voters);
+        if source > best_source {
+            best_source = source;
+            votes.clear();
+        }
+        if source == best_source {
+            votes.push(voter.vote);
+        }
+    }
+    (best_source, votes)
+}
+
+/// Returns a voter's source. A time is established as soon as two joined gateways share it, even if their reports do
+/// not say so yet. Otherwise, the first gateway to learn that its time is shared would outvote any majority.
+fn current_source(voter: &Voter, voters: &[Voter]) -> Source {
+    if voter.source == Source::Mesh || !voter.has_joined {
+        return voter.source;
+    }
+
+    let side = voters.iter().filter(|other| {
+        other.has_joined && is_within_tolerance(other.vote.lead_us - voter.vote.lead_us)
+    });
+    if side.count() > 1 {
+        Source::Mesh
+    } else {
+        voter.source
     }
 }
 

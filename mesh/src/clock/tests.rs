@@ -35,8 +35,16 @@ impl Gateway {
     }
 }
 
-fn name(index: usize) -> GatewayName {
-    GatewayName::new(&format!("gw-{index}")).expect("a valid name")
+/// Lets `clock` read the report of the gateway with this index.
+fn record(clock: &mut MeshClock, index: usize, report: ClockReport, now: MonoTime, rtt: Duration) {
+    let reading = Reading {
+        name: GatewayName::new(&format!("gw-{index}")).expect("a valid name"),
+        has_joined: true,
+        report,
+        received_at: now,
+        rtt,
+    };
+    clock.record(ReplicaId::new(START_MS, index as u128), reading);
 }
 
 /// Runs rounds of exchanges. `delay_ms` returns the one-way delay from one gateway to another, or `None` if they are not
@@ -60,7 +68,7 @@ fn run(
                 let sent_at = gateways[from].mono(now_us - back_ms * 1_000);
                 let report = gateways[from].clock.report(sent_at, WallMs(START_MS));
                 let rtt = Duration::from_millis(there_ms + back_ms);
-                gateways[to].clock.record(now, name(from), report, rtt);
+                record(&mut gateways[to].clock, from, report, now, rtt);
             }
             steps[to] += u32::from(gateways[to].clock.follow_median(now).is_some());
         }
@@ -130,6 +138,17 @@ fn after_a_month_apart_only_the_smaller_side_steps_and_only_once() {
 }
 
 #[test]
+fn a_majority_keeps_its_time_before_it_has_learnt_that_it_shares_it() {
+    // Gateway 2 has shared its time with gateway 3, which is gone.
+    let mut gateways = [0, 0, 60_000, 60_000].map(|offset_ms| Gateway::joined(offset_ms, 0));
+    run(&mut gateways[2..], 4..8, |_, _| Some(1));
+
+    let steps = run(&mut gateways[..3], 20..60, |_, _| Some(1));
+
+    assert_eq!(steps, [0, 0, 1]);
+}
+
+#[test]
 fn an_adopted_time_is_exact_over_a_distant_but_symmetric_link() {
     let mut gateways = [0, 0, 0, -60_000, 60_000].map(|offset_ms| Gateway::joined(offset_ms, 0));
 
@@ -147,7 +166,7 @@ fn wall_clocks_are_compared_only_as_far_as_the_round_trip_allows() {
     let now = MonoTime::default();
     let peer = Gateway::joined(0, 0).clock.report(now, WallMs(START_MS));
     let mut clock = Gateway::joined(0, 0).clock;
-    clock.record(now, name(1), peer, Duration::from_secs(1));
+    record(&mut clock, 1, peer, now, Duration::from_secs(1));
 
     let ahead_ms = |now, wall_ms| clock.wall_ahead_ms(now, WallMs(wall_ms));
     assert_eq!(ahead_ms(now, START_MS + 900), Some(0));

@@ -35,7 +35,7 @@ use serde_bytes::ByteBuf;
 use self::pace::{Advertised, Pace};
 pub use self::saved::{MalformedSection, Restore, Save};
 use crate::class::Class;
-use crate::clock::MeshClock;
+use crate::clock::{MeshClock, Reading};
 use crate::context::Context;
 use crate::feeds::{Feeds, can_hand_off, decline};
 use crate::input::{Input, Link, Local, Member};
@@ -1093,7 +1093,7 @@ impl Node {
         if !self.accept_peer(from, name.clone(), zone, exchange.block_bytes) {
             return;
         }
-        self.record_peer_clock(from, name, exchange);
+        self.record_peer_clock(from, name, phase, exchange);
         if self.ctx.is_halted {
             return;
         }
@@ -1226,7 +1226,13 @@ impl Node {
     }
 
     /// Records the round-trip time and the peer's time from an exchange.
-    fn record_peer_clock(&mut self, from: ReplicaId, name: GatewayName, exchange: &Exchange) {
+    fn record_peer_clock(
+        &mut self,
+        from: ReplicaId,
+        name: GatewayName,
+        phase: Phase,
+        exchange: &Exchange,
+    ) {
         let now = self.ctx.now;
         let Some(rtt) = round_trip(now, exchange) else {
             return;
@@ -1235,8 +1241,16 @@ impl Node {
             peer.rtt = Some(rtt);
         }
 
+        let reading = Reading {
+            name,
+            has_joined: phase != Phase::Joining,
+            report: exchange.clock,
+            received_at: now,
+            rtt,
+        };
+
         // Taking the median for every exchange would be quadratic in the mesh size, so drift waits for maintenance.
-        let has_other_time = self.clock.record(now, name, exchange.clock, rtt);
+        let has_other_time = self.clock.record(from, reading);
         if has_other_time {
             self.follow_mesh_time();
         }

@@ -177,11 +177,9 @@ impl Components<'_> {
 
         self.add_replication_lag(now, replica_id, status);
 
-        if let Some(name) = &peer.name {
-            status.offset_ms = self
-                .clock
-                .peer_wall_ahead_ms(self.ctx.now, self.ctx.wall, name);
-        }
+        status.offset_ms = self
+            .clock
+            .peer_wall_ahead_ms(self.ctx.now, self.ctx.wall, replica_id);
     }
 
     /// Fills in how far this node is behind `peer`, and how far the peer says it is behind this node.
