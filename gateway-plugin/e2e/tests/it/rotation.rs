@@ -141,7 +141,8 @@ async fn overwriting_a_bare_secret_is_an_incident_but_rotating_it_keeps_the_hash
 #[test]
 fn the_command_keeps_links_and_permissions_and_changes_nothing_if_it_fails() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+    let file = dir.path().join("file");
+    let link = dir.path().join("link");
     write_private(&file, OLD).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o440)).unwrap();
     symlink("file", &link).unwrap();

@@ -150,7 +150,8 @@ fn a_rotation_keeps_the_hash_key_and_cannot_skip_a_step() {
             assert_eq!(file, written);
         }
 
-        let (old, new) = (history[0][0].as_str(), history[3][0].as_str());
+        let old = history[0][0].as_str();
+        let new = history[3][0].as_str();
         assert_eq!(
             history,
             [vec![old], vec![old, new], vec![new, old], vec![new]]

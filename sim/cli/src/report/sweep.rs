@@ -58,14 +58,14 @@ pub(super) fn report(
         .iter()
         .map(|point| (point.label(), point.results.methods.as_slice()))
         .collect();
-    let charts = metrics
-        .iter()
-        .chain(
-            TASK_METRICS
-                .iter()
-                .chain(&LATENCY_METRICS)
-                .filter(|_| !is_about_mesh),
-        )
+
+    let mut charted_metrics = Vec::from_iter(metrics);
+    if !is_about_mesh {
+        charted_metrics.extend(&TASK_METRICS);
+        charted_metrics.extend(&LATENCY_METRICS);
+    }
+    let charts = charted_metrics
+        .into_iter()
         .filter(|metric| has_values(metric, &all_results))
         .map(|metric| metric_chart(metric, points))
         .collect();

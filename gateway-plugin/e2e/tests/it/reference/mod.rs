@@ -201,10 +201,11 @@ fn sections(command: &Command, level: &str, first_uses: &mut FirstUses) -> Strin
     text += &format!("\n```text\n{usage}\n```\n");
     text += &argument_table(command, name, first_uses);
 
-    let inner = command
-        .get_subcommands()
-        .filter(|it| it.get_name() != "help");
-    text.extend(inner.map(|it| sections(it, "###", first_uses)));
+    for subcommand in command.get_subcommands() {
+        if subcommand.get_name() != "help" {
+            text += &sections(subcommand, "###", first_uses);
+        }
+    }
     text
 }
 
@@ -219,7 +220,7 @@ fn commands() {
         let mut first_uses = FirstUses::new();
         programs
             .iter()
-            .map(|it| sections(it, "##", &mut first_uses))
+            .map(|program| sections(program, "##", &mut first_uses))
             .collect()
     });
 }

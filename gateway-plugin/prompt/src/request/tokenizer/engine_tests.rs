@@ -115,7 +115,8 @@ fn prompts_that_events_cannot_show_have_no_ids() {
     let result = json!([{"type": "tool_result", "content": [{"type": "image", "source": {}}]}]);
     let output = json!([{"type": "function_call_output", "output": [{"type": "input_image"}]}]);
     let alias = json!([{"function": {"name": "f", "parameters": {"items": {"type": "varchar"}}}}]);
-    let (both, sglang) = (|why| [Some(why); 3], |why| [None, Some(why), Some(why)]);
+    let both = |why| [Some(why); 3];
+    let sglang = |why| [None, Some(why), Some(why)];
     for (api, body, expected) in [
         (
             Api::Messages,
