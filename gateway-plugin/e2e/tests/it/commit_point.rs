@@ -302,8 +302,8 @@ async fn a_draining_engine_fails_no_request_and_is_ejected() {
     }
 }
 
-/// The responses of vLLM 0.32 after SIGTERM: to text, and to token IDs without and with streaming.
-const SHUTDOWNS: [fn(&str) -> Vec<Step>; 3] = [
+/// The responses of vLLM after SIGTERM: to text, to token IDs, and to token IDs with streaming in 0.32 and in 0.36.
+const SHUTDOWNS: [fn(&str) -> Vec<Step>; 4] = [
     |_| {
         let body =
             r#"{"error":{"message":"cannot schedule new futures after shutdown","code":500}}"#;
@@ -311,14 +311,17 @@ const SHUTDOWNS: [fn(&str) -> Vec<Step>; 3] = [
     },
     |_| vec![reply("200 OK", "application/json", ABORTED)],
     |_| vec![sse_head(), raw(DONE)],
+    |_| vec![sse_head(), raw(ABORTED_EVENT), raw(DONE)],
 ];
+const ABORTED_EVENT: &str =
+    "data: {\"choices\":[{\"index\":0,\"text\":\"\",\"finish_reason\":\"abort\"}]}\n\n";
 const ABORTED: &str = r#"{"choices":[{"index":0,"text":"","finish_reason":"abort"}],"usage":{"prompt_tokens":2,"completion_tokens":0}}"#;
 
 #[tokio::test]
 async fn the_shutdown_of_vllm_is_a_refusal_and_an_abort_of_sglang_is_none() {
-    let workers = FakeWorker::fleet(&[MODEL; 4]).await;
+    let workers = FakeWorker::fleet(&[MODEL; SHUTDOWNS.len() + 1]).await;
     // Only other engines can serve the request, not further ranks of the first one.
-    let ranks = (0..4)
+    let ranks = (0..workers.len())
         .map(|nth| format!("w{nth}.data_parallel = 8\n"))
         .collect::<String>();
     let gateway = gateway_for(&workers, &["limits.retry_started = false", &ranks]).await;

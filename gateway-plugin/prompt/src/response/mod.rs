@@ -307,7 +307,7 @@ impl Output {
     fn on_done(&mut self) {
         self.is_done = true;
 
-        // If vLLM aborts a request before the first token, it ends the stream without a finish reason.
+        // If vLLM 0.32 aborts a request before the first token, it ends the stream without a finish reason.
         if self.lacks_finish_reason() {
             self.refuse_if_empty();
         }
@@ -323,7 +323,8 @@ impl Output {
             let status = error::status(data);
             let is_refusal = status == 500 && self.is_refusal(data);
             self.error_status = Some(if is_refusal { 503 } else { status });
-        } else if summary.is_aborted && summary.output_tokens == Some(0) {
+        } else if summary.is_aborted && summary.output_tokens.unwrap_or(0) == 0 {
+            // The chunks of a stream have no usage, unless the client asks for it.
             self.refuse_if_empty();
         }
 

@@ -223,6 +223,30 @@ fn all_forms_of_sglangs_native_response_have_the_same_output() {
 }
 
 #[test]
+fn an_aborted_stream_is_a_refusal_unless_it_had_output() {
+    let has_error = |deltas: &[Value]| {
+        let refusals = Refusals {
+            messages: &[],
+            can_be_empty: true,
+        };
+        let mut output = Output::for_api(Api::Chat).with_refusals(refusals);
+
+        let events = deltas
+            .iter()
+            .map(|delta| json!({"choices": [{"delta": delta}]}));
+        let abort = json!({"choices": [{"delta": {"content": ""}, "finish_reason": "abort"}]});
+        for event in events.chain([abort]) {
+            output.read(format!("data: {event}\n\n").as_bytes(), false);
+        }
+        output.has_error()
+    };
+
+    assert!(has_error(&[]));
+    assert!(has_error(&[json!({"role": "assistant", "content": ""})]));
+    assert!(!has_error(&[json!({"content": "a"})]));
+}
+
+#[test]
 fn an_error_in_the_response_is_detected() {
     assert!(read(&[r#"{"error":{"message":"out of memory"}}"#]).has_error());
     assert!(!read(&[r#"{"error":null,"choices":[]}"#]).has_error());
