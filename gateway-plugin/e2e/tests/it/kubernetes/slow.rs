@@ -25,6 +25,16 @@ fn holder(gateway: &TestGateway, key: &RequestKey) -> Option<WorkerId> {
     holders.into_iter().next().map(|(worker, _)| worker)
 }
 
+/// Waits until each prompt is held by its worker.
+async fn until_covered(gateway: &TestGateway, warm: &[(RequestKey, WorkerId)]) {
+    // There are no holders while the mesh thread waits for a busy CPU. Lost coverage does not return.
+    until("no coverage is lost", || {
+        warm.iter()
+            .all(|(key, worker)| holder(gateway, key).as_ref() == Some(worker))
+    })
+    .await;
+}
+
 /// Hazard: workers that appear, flap and disappear cost requests or warm coverage.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachable() {
@@ -61,7 +71,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
             == count
     };
     until("all workers are used", || ready(PODS.into())).await;
-    let warm = warm_up(&gateway).await;
+    let mut warm = warm_up(&gateway).await;
     // They flap, while watches are lost and expire.
     for round in 0..20_u8 {
         (1..=PODS)
@@ -105,13 +115,16 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     clients.avoid(&engines[..quarter]).await;
     (1..=PODS / 2).for_each(|nth| cluster.delete_pod(nth));
     until("they are not listed", || workers(&gateway).len() == half).await;
+    clients.advance(2).await;
+    until_covered(&gateway, &warm).await;
+
+    // The next step can outlast the minute for which unlisted workers keep their coverage (R5).
     clients.avoid(&engines[..half]).await;
-    // There are no holders while the mesh thread waits for a busy CPU. Lost coverage does not return.
-    until("no coverage is lost", || {
-        warm.iter()
-            .all(|(key, worker)| holder(&gateway, key).as_ref() == Some(worker))
-    })
-    .await;
+    let listed = gateway.workers();
+    warm.retain(|(_, id)| listed.iter().any(|worker| worker.id() == id));
+    assert_eq!(warm.len(), half);
+    until_covered(&gateway, &warm).await;
+
     let requests: usize = engines.iter().map(|engine| engine.requests().len()).sum();
     eprintln!(
         "{requests} requests, outage of {outage} s, {} workers kept their coverage",
