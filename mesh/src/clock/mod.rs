@@ -44,7 +44,7 @@ enum Source {
 
 /// Decides which of two equally large sides keeps its time: the one that was once larger, or else the older one.
 ///
-/// Both fields only grow, and a peer's copy is never newer than the original, so two sides cannot both give way.
+/// Both fields only grow, and a peer's copy is never newer than the original, so only equally old sides can both give way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Seniority {
     /// The most gateways that have shared this time at once.
@@ -74,15 +74,39 @@ impl ClockReport {
 /// A peer's latest report.
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
-    pub(crate) name: GatewayName,
-    pub(crate) has_joined: bool,
-    pub(crate) report: ClockReport,
-    pub(crate) received_at: MonoTime,
+    name: GatewayName,
+    has_joined: bool,
+    report: ClockReport,
+    received_at: MonoTime,
     /// The peer wrote the report at most this long before it was received.
-    pub(crate) rtt: Duration,
+    rtt: Duration,
+    /// False if the peer may have restarted since, and votes under its new replica ID.
+    has_vote: bool,
 }
 
 impl Reading {
+    pub(crate) const fn new(
+        name: GatewayName,
+        has_joined: bool,
+        report: ClockReport,
+        received_at: MonoTime,
+        rtt: Duration,
+    ) -> Self {
+        Self {
+            name,
+            has_joined,
+            report,
+            received_at,
+            rtt,
+            has_vote: true,
+        }
+    }
+
+    /// Returns whether the peer has the time of a local clock that runs `offset_us` ahead of the monotonic clock.
+    fn agrees_with(&self, offset_us: i128) -> bool {
+        is_within_tolerance(self.lead_us(offset_us))
+    }
+
     fn is_valid(&self, now: MonoTime) -> bool {
         now.since(self.received_at) <= CLOCK_READING_TTL
     }
@@ -107,14 +131,6 @@ struct Vote {
     seniority: Seniority,
     /// How much further away the voter's time may be.
     uncertainty: Duration,
-}
-
-/// A gateway whose vote counts if no other gateway has a better source.
-#[derive(Clone, Copy, Debug)]
-struct Voter {
-    vote: Vote,
-    source: Source,
-    has_joined: bool,
 }
 
 /// A gateway's mesh time, and its readings of its peers' clocks.
@@ -184,24 +200,29 @@ impl MeshClock {
 
     /// Records a reading of `peer`'s clock. Returns whether the peer has a different time.
     pub(crate) fn record(&mut self, peer: ReplicaId, reading: Reading) -> bool {
-        let has_other_time =
-            |reading: &Reading| !is_within_tolerance(reading.lead_us(self.offset_us));
+        // A new replica with a known name has either restarted, or was given the same name as another gateway (R9).
+        // Until the other one reports again, it may support the local time, but must not help to outvote it.
+        if !self.readings.contains_key(&peer) {
+            for other in self.readings.values_mut() {
+                if other.name == reading.name && !other.agrees_with(self.offset_us) {
+                    other.has_vote = false;
+                }
+            }
+        }
 
-        // Another reading with this name is either from before a restart, or from a gateway that was given the same
-        // name (R9). There is no telling which, so it may support the local time, but must not help to outvote it.
-        self.readings
-            .retain(|_, other| other.name != reading.name || !has_other_time(other));
-
-        let peer_has_other_time = has_other_time(&reading);
+        let has_other_time = !reading.agrees_with(self.offset_us);
         self.readings.insert(peer, reading);
-        peer_has_other_time
+        has_other_time
     }
 
     /// Moves the time to the median of the votes. Returns the step in milliseconds if it exceeds the tolerance, which
     /// means that this gateway has adopted another side's time.
     pub(crate) fn follow_median(&mut self, now: MonoTime) -> Option<i64> {
         self.readings.retain(|_, reading| reading.is_valid(now));
-        let (source, mut votes) = best_votes(&self.voters(now));
+        self.establish_shared_time();
+
+        let source = self.best_source();
+        let mut votes = self.votes(now, source);
         let winner = median(&mut votes, source);
         let is_other_side = !is_within_tolerance(winner.lead_us);
 
@@ -237,40 +258,55 @@ impl MeshClock {
         };
     }
 
+    /// Establishes this gateway's time as soon as a joined peer shares it, even if the peer's report does not say so yet.
+    /// Otherwise, the first gateway to learn that its time is shared would outvote any majority.
+    ///
+    /// Peers that only agree with each other must say so themselves: they may never have met, and be about to adopt this
+    /// gateway's time.
+    fn establish_shared_time(&mut self) {
+        if !self.has_joined {
+            return;
+        }
+
+        for reading in self.readings.values_mut() {
+            if reading.has_joined && reading.agrees_with(self.offset_us) {
+                reading.report.source = Source::Mesh;
+                self.source = Source::Mesh;
+            }
+        }
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Reading> {
+        self.readings.values().filter(|reading| reading.has_vote)
+    }
+
     fn best_source(&self) -> Source {
-        let sources = self.readings.values().map(|reading| reading.report.source);
+        let sources = self.voters().map(|reading| reading.report.source);
         sources.fold(self.source, Ord::max)
     }
 
-    /// Returns this gateway and the peers that have a reading.
-    fn voters(&self, now: MonoTime) -> Vec<Voter> {
-        let mut voters = Vec::with_capacity(self.readings.len() + 1);
-        for reading in self.readings.values() {
-            voters.push(Voter {
-                vote: Vote {
+    /// Returns the votes of the gateways that have the best source. There is at least one.
+    fn votes(&self, now: MonoTime, best_source: Source) -> Vec<Vote> {
+        let mut votes = Vec::with_capacity(self.readings.len() + 1);
+        for reading in self.voters() {
+            if reading.report.source == best_source {
+                votes.push(Vote {
                     lead_us: reading.lead_us(self.offset_us),
                     seniority: reading.report.seniority,
                     uncertainty: reading.rtt,
-                },
-                source: reading.report.source,
-                has_joined: reading.has_joined,
-            });
+                });
+            }
         }
 
-        let abstains = mutant::is_active("median-without-self")
-            && voters.iter().any(|peer| peer.source >= self.source);
-        if !abstains {
-            voters.push(Voter {
-                vote: Vote {
-                    lead_us: self.reported_offset_us() - self.offset_us,
-                    seniority: self.seniority(now),
-                    uncertainty: Duration::ZERO,
-                },
-                source: self.source,
-                has_joined: self.has_joined,
+        let abstains = mutant::is_active("median-without-self") && !votes.is_empty();
+        if self.source == best_source && !abstains {
+            votes.push(Vote {
+                lead_us: self.reported_offset_us() - self.offset_us,
+                seniority: self.seniority(now),
+                uncertainty: Duration::ZERO,
             });
         }
-        voters
+        votes
     }
 
     fn reported_offset_us(&self) -> i128 {
@@ -311,9 +347,9 @@ impl MeshClock {
 
     /// Returns how far `wall` is ahead of the median wall clock, or `None` if no peer has a recent reading.
     pub(crate) fn wall_ahead_ms(&self, now: MonoTime, wall: WallMs) -> Option<i64> {
-        let peers = self.readings.keys();
+        let peers = self.readings.iter().filter(|(_, reading)| reading.has_vote);
         let mut leads_ms: Vec<i64> = peers
-            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, *peer))
+            .filter_map(|(peer, _)| self.peer_wall_ahead_ms(now, wall, *peer))
             .collect();
         if leads_ms.is_empty() {
             return None;
@@ -326,40 +362,6 @@ impl MeshClock {
         let middle = &leads_ms[(leads_ms.len() - 1) / 2..=leads_ms.len() / 2];
         let median_ms = middle.iter().min_by_key(|ms| ms.abs_diff(mesh_lead_ms))?;
         Some(median_ms.saturating_neg())
-    }
-}
-
-/// Returns the best source among at least one voter, and the votes of those that have it.
-fn best_votes(voters: &[Voter]) -> (Source, Vec<Vote>) {
-    let mut best_source = Source::Wall;
-    let mut votes = Vec::with_capacity(voters.len());
-    for voter in voters {
-        let source = current_source(voter, voters);
-        if source > best_source {
-            best_source = source;
-            votes.clear();
-        }
-        if source == best_source {
-            votes.push(voter.vote);
-        }
-    }
-    (best_source, votes)
-}
-
-/// Returns a voter's source. A time is established as soon as two joined gateways share it, even if their reports do
-/// not say so yet. Otherwise, the first gateway to learn that its time is shared would outvote any majority.
-fn current_source(voter: &Voter, voters: &[Voter]) -> Source {
-    if voter.source == Source::Mesh || !voter.has_joined {
-        return voter.source;
-    }
-
-    let side = voters.iter().filter(|other| {
-        other.has_joined && is_within_tolerance(other.vote.lead_us - voter.vote.lead_us)
-    });
-    if side.count() > 1 {
-        Source::Mesh
-    } else {
-        voter.source
     }
 }
 

@@ -11,6 +11,8 @@ const ROUND_S: u64 = 4;
 struct Gateway {
     clock: MeshClock,
     drift_ppm: i64,
+    /// Replaces the name that follows from the gateway's index.
+    name: Option<&'static str>,
 }
 
 impl Gateway {
@@ -18,7 +20,11 @@ impl Gateway {
         let wall = WallMs(START_MS.saturating_add_signed(offset_ms));
         let mut clock = MeshClock::new(MonoTime::default(), wall);
         clock.set_joined(MonoTime::default());
-        Self { clock, drift_ppm }
+        Self {
+            clock,
+            drift_ppm,
+            name: None,
+        }
     }
 
     fn mono(&self, true_us: u64) -> MonoTime {
@@ -35,15 +41,16 @@ impl Gateway {
     }
 }
 
-/// Lets `clock` read the report of the gateway with this index.
-fn record(clock: &mut MeshClock, index: usize, report: ClockReport, now: MonoTime, rtt: Duration) {
-    let reading = Reading {
-        name: GatewayName::new(&format!("gw-{index}")).expect("a valid name"),
-        has_joined: true,
-        report,
-        received_at: now,
-        rtt,
-    };
+/// Lets `clock` read the report of a joined gateway with this index and name.
+fn record(
+    clock: &mut MeshClock,
+    (index, name): (usize, &str),
+    report: ClockReport,
+    now: MonoTime,
+    rtt: Duration,
+) {
+    let name = GatewayName::new(name).expect("a valid name");
+    let reading = Reading::new(name, true, report, now, rtt);
     clock.record(ReplicaId::new(START_MS, index as u128), reading);
 }
 
@@ -68,7 +75,9 @@ fn run(
                 let sent_at = gateways[from].mono(now_us - back_ms * 1_000);
                 let report = gateways[from].clock.report(sent_at, WallMs(START_MS));
                 let rtt = Duration::from_millis(there_ms + back_ms);
-                record(&mut gateways[to].clock, from, report, now, rtt);
+                let own_name = format!("gw-{from}");
+                let name = gateways[from].name.unwrap_or(&own_name);
+                record(&mut gateways[to].clock, (from, name), report, now, rtt);
             }
             steps[to] += u32::from(gateways[to].clock.follow_median(now).is_some());
         }
@@ -149,6 +158,35 @@ fn a_majority_keeps_its_time_before_it_has_learnt_that_it_shares_it() {
 }
 
 #[test]
+fn lone_gateways_that_never_met_do_not_outvote_an_established_time() {
+    // Gateway 0 has shared its time with gateway 3, which is gone. The others have the same wrong clock.
+    let mut gateways = [0, -60_000, -60_000, 0].map(|offset_ms| Gateway::joined(offset_ms, 0));
+    run(&mut gateways, 4..8, |from, to| {
+        (from % 3 == 0 && to % 3 == 0).then_some(1)
+    });
+
+    let only_with_gateway_0 = |from, to| (from == 0 || to == 0).then_some(1);
+    let steps = run(&mut gateways[..3], 20..60, only_with_gateway_0);
+
+    assert_eq!(steps, [0, 1, 1]);
+    assert!(gateways[0].error_ms(60).abs() <= 3);
+}
+
+#[test]
+fn gateways_with_the_same_name_have_a_vote_each() {
+    let mut gateways = [0, 0, 0, 60_000, 60_000].map(|offset_ms| Gateway {
+        name: Some("gateway"),
+        ..Gateway::joined(offset_ms, 0)
+    });
+    let partitioned = |from, to| ((from < 3) == (to < 3)).then_some(1);
+    run(&mut gateways, 4..60, partitioned);
+
+    let steps = run(&mut gateways, 60..120, |_, _| Some(1));
+
+    assert_eq!(steps, [0, 0, 0, 1, 1]);
+}
+
+#[test]
 fn an_adopted_time_is_exact_over_a_distant_but_symmetric_link() {
     let mut gateways = [0, 0, 0, -60_000, 60_000].map(|offset_ms| Gateway::joined(offset_ms, 0));
 
@@ -166,7 +204,7 @@ fn wall_clocks_are_compared_only_as_far_as_the_round_trip_allows() {
     let now = MonoTime::default();
     let peer = Gateway::joined(0, 0).clock.report(now, WallMs(START_MS));
     let mut clock = Gateway::joined(0, 0).clock;
-    record(&mut clock, 1, peer, now, Duration::from_secs(1));
+    record(&mut clock, (1, "gw-1"), peer, now, Duration::from_secs(1));
 
     let ahead_ms = |now, wall_ms| clock.wall_ahead_ms(now, WallMs(wall_ms));
     assert_eq!(ahead_ms(now, START_MS + 900), Some(0));

@@ -1241,13 +1241,8 @@ impl Node {
             peer.rtt = Some(rtt);
         }
 
-        let reading = Reading {
-            name,
-            has_joined: phase != Phase::Joining,
-            report: exchange.clock,
-            received_at: now,
-            rtt,
-        };
+        let has_joined = phase != Phase::Joining;
+        let reading = Reading::new(name, has_joined, exchange.clock, now, rtt);
 
         // Taking the median for every exchange would be quadratic in the mesh size, so drift waits for maintenance.
         let has_other_time = self.clock.record(from, reading);
