@@ -109,7 +109,7 @@ impl Chunk {
                 .as_ref()
                 .is_some_and(|usage| usage.completion_tokens != Some(0));
 
-        let summary = EventSummary {
+        let mut summary = EventSummary {
             has_begun,
             has_finish_reason: choices.iter().any(|choice| choice.finish_reason.is_some()),
             has_output: choices.iter().any(Choice::has_output),
@@ -117,6 +117,11 @@ impl Chunk {
             is_aborted: choices.iter().any(Choice::is_aborted),
             ..usage_summary(with_timings(self.usage, self.timings.as_ref()))
         };
+
+        // The chunks of a stream have no usage, unless the client asks for it.
+        if summary.is_aborted && choices.iter().all(Choice::is_empty) {
+            summary.output_tokens.get_or_insert(0);
+        }
 
         for choice in choices {
             if choice.index.unwrap_or_default() == 0 {
@@ -178,6 +183,10 @@ impl Choice {
         self.finish_reason
             .as_ref()
             .is_some_and(|reason| reason == "abort")
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.has_output() && !self.message.as_ref().is_some_and(Delta::has_output)
     }
 
     /// Returns whether the choice carries token IDs, completion text or a non-empty delta.

@@ -323,8 +323,7 @@ impl Output {
             let status = error::status(data);
             let is_refusal = status == 500 && self.is_refusal(data);
             self.error_status = Some(if is_refusal { 503 } else { status });
-        } else if summary.is_aborted && summary.output_tokens.unwrap_or(0) == 0 {
-            // The chunks of a stream have no usage, unless the client asks for it.
+        } else if summary.is_aborted && summary.output_tokens == Some(0) {
             self.refuse_if_empty();
         }
 

@@ -247,6 +247,31 @@ fn an_aborted_stream_is_a_refusal_unless_it_had_output() {
 }
 
 #[test]
+fn an_aborted_body_with_output_is_no_refusal_even_without_usage() {
+    let chat = json!({"choices": [{"message": {"content": "a"}, "finish_reason": "abort"}]});
+    let content = json!([{"type": "text", "text": "a"}]);
+    let message = json!({"type": "message", "content": content});
+    let response =
+        json!({"status": "incomplete", "output": [{"type": "message", "content": content}]});
+
+    for (api, body) in [
+        (Api::Chat, chat),
+        (Api::Messages, message),
+        (Api::Responses, response),
+    ] {
+        let refusals = Refusals {
+            messages: &[],
+            can_be_empty: true,
+        };
+        let mut output = Output::for_api(api).with_refusals(refusals);
+
+        output.read(body.to_string().as_bytes(), true);
+
+        assert!(!output.has_error(), "{api:?}");
+    }
+}
+
+#[test]
 fn an_error_in_the_response_is_detected() {
     assert!(read(&[r#"{"error":{"message":"out of memory"}}"#]).has_error());
     assert!(!read(&[r#"{"error":null,"choices":[]}"#]).has_error());
