@@ -32,9 +32,10 @@ MEAN_CONTEXT_TOKENS = 2250
 AGENTS = 2 * WORKERS * CACHE_TOKENS // MEAN_CONTEXT_TOKENS
 
 RAMP_S = 20
-# The caches sometimes thrash for a minute when the overload begins, before admission control recovers.
+# In any arm, the caches sometimes thrash for a minute before admission control recovers, most often when the overload
+# begins. The measurement must be long enough that one such dip does not decide the comparison.
 WARMUP_S = 100
-MEASUREMENT_S = 100
+MEASUREMENT_S = 400
 RATIO_MIN = 0.9
 CONTROL_RATIO_MAX = 0.7
 
@@ -70,7 +71,7 @@ async def agent(lab, routers, number, tasks, replies):
         conversation = Conversation(
             lab, task, FIRST_TOKENS, FOLLOW_UP_TOKENS, credentials("team-a"), timeout_s=None, stream=True
         )
-        # Lengths cycle from 4 to 8 turns. Random lengths would add noise to such a short measurement.
+        # Lengths cycle from 4 to 8 turns. Random lengths would add noise to the measurement.
         for _ in range(4 + task % 5):
             replies.append(await conversation.turn(routers))
             await asyncio.sleep(PAUSE_S)
