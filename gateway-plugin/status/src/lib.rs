@@ -23,6 +23,7 @@ mod builder;
 mod changes;
 mod convergence;
 mod details;
+pub mod duration;
 mod engine_history;
 mod engine_reading;
 mod events;

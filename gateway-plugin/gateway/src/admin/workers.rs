@@ -227,7 +227,7 @@ fn describe_drain(router: &Router, ids: &[WorkerId], grace: Duration) -> String 
     let effect = if grace.is_zero() {
         "gets no new requests".to_owned()
     } else {
-        let grace = humantime::format_duration(grace);
+        let grace = covey_status::duration::format(grace);
         format!("serves only its existing conversations for {grace}, and then no requests")
     };
     format!("{effect}; {requests} are in flight")

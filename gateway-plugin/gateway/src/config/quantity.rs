@@ -30,7 +30,7 @@ fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> 
 pub(crate) fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     let duration = match text.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_duration(text).ok(),
+        Err(_) => covey_status::duration::parse(text),
     };
     duration
         .filter(|duration| *duration <= DURATION_MAX)

@@ -145,8 +145,8 @@ impl TryFrom<Value> for Fraction {
 /// # Errors
 /// Fails if the text is malformed, has no unit, or exceeds a billion seconds.
 pub fn duration(text: &str) -> Result<Duration, QuantityError> {
-    match humantime::parse_duration(text) {
-        Ok(duration) if duration <= DURATION_MAX => Ok(duration),
+    match covey_status::duration::parse(text) {
+        Some(duration) if duration <= DURATION_MAX => Ok(duration),
         _ if number(text).is_some() => Err(QuantityError::DurationWithoutUnit(text.to_owned())),
         _ => Err(QuantityError::InvalidDuration(text.to_owned())),
     }

@@ -101,7 +101,7 @@ fn announce(args: &TraceArgs, gateways: &gateways::Gateways) {
 
     let end = args.duration.map_or_else(
         || "until Ctrl-C".to_owned(),
-        |duration| format!("for {}", humantime::format_duration(duration)),
+        |duration| format!("for {}", covey_status::duration::format(duration)),
     );
     let gateways = report::counted(gateways.list.len() as u64, "gateway");
     let file = args.file.display();
