@@ -46,6 +46,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     }
 
     // reqwest needs a TLS provider. This call fails harmlessly if one is already installed.
+    #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder().no_proxy().build()?;
     let proxy = Arc::new(Proxy {

@@ -45,6 +45,7 @@ pub fn main() -> ExitCode {
     }
 
     // The Kubernetes client takes its crypto provider from here.
+    #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
     let _ = rustls::crypto::ring::default_provider().install_default();
 
     match covey_command_line::parse::<Cli>().command {

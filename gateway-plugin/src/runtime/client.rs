@@ -77,7 +77,10 @@ pub fn tls_config() -> ClientConfig {
 
 /// Names the crypto provider explicitly, because the process-wide default belongs to the embedding program.
 fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
+    let provider = rustls::crypto::ring::default_provider();
+
+    ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .expect("ring should support the default TLS versions")
 }

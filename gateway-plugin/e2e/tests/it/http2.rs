@@ -111,7 +111,10 @@ async fn tls_negotiates_http2() {
     drop(client());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(made.cert.der().clone()).expect("a root");
-    let mut config = rustls::ClientConfig::builder()
+    let provider = rustls::crypto::CryptoProvider::get_default().expect("a provider");
+    let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(provider))
+        .with_safe_default_protocol_versions()
+        .expect("supported versions")
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];

@@ -279,8 +279,9 @@ fn server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, ConfigError> {
-    let builder =
-        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
+    let provider = rustls::crypto::ring::default_provider();
+    let builder = ServerConfig::builder_with_provider(Arc::new(provider));
     let builder = builder
         .with_safe_default_protocol_versions()
         .expect("the crypto provider should support these TLS versions");

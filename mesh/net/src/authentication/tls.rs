@@ -61,6 +61,7 @@ impl Tls {
             .issue(identity, random(&**platform))
             .map_err(|error| error.to_string())?;
         // Choose the provider explicitly, so that the process-wide default does not matter.
+        #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
 
         let mut roots = RootCertStore::empty();

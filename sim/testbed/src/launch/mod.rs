@@ -31,6 +31,7 @@ pub use wait::Wait;
 /// Returns a builder for a plain HTTP client. CA certificates are not loaded, because that is slow and can fail.
 pub fn http() -> reqwest::ClientBuilder {
     // An error only means that a provider is already installed.
+    #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }

@@ -124,6 +124,7 @@ impl Transfers {
     /// Creates the state for a worker whose HTTP server listens on `local_address`.
     pub(super) fn new(mode: Option<Mode>, local_address: SocketAddr) -> Self {
         // reqwest needs a crypto provider even for plain HTTP. An error means that one is already installed.
+        #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder()
             .no_proxy()
