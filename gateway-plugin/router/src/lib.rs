@@ -49,7 +49,7 @@ pub use self::mesh::{
 pub use self::probes::{Probes, REGISTERS_SETTLE};
 pub use self::random::mix;
 pub use self::rejection::{Rejection, UnknownWorker};
-pub use self::request::{Dispatch, ENGINE_START_MAX, Lease, Stall, is_client_retry, session};
+pub use self::request::{Branch, Dispatch, ENGINE_START_MAX, Lease, is_client_retry, session};
 pub use self::router::Router;
 pub use self::scheduler::{OUTAGE_GRACE, QueueLengths};
 pub use self::scoring::{

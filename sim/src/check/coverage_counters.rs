@@ -165,6 +165,7 @@ const REQUIRED: &str = "
     request-text request-non-streaming request-second-pool request-transferred request-abandoned prefill-failed
     warm-restart warm-restart-in-sections
     path-refused path-reset path-dropped path-forbidden worker-failing probe-timeout connect-timeout request-unanswered
+    request-hedged hedge-won
     request-rate-limited request-adapter request-sequences request-ignored-sequences request-ignored-text request-computation
 ";
 

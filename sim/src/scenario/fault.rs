@@ -182,6 +182,15 @@ pub enum Fault {
         /// Duration in milliseconds.
         for_ms: u64,
     },
+    /// Engines go on computing, but their metrics stand still, as behind an exporter that caches them.
+    MetricsFrozen {
+        /// The first worker.
+        worker: usize,
+        /// Number of workers.
+        count: usize,
+        /// Duration in milliseconds.
+        for_ms: u64,
+    },
     /// Any engine that runs too many requests at once runs out of memory, crashes and restarts.
     MemoryShortage {
         /// The largest number of running requests that an engine survives.
@@ -341,6 +350,7 @@ impl Fault {
             | Self::MemberFlap { for_ms, .. }
             | Self::WorkersDown { for_ms, .. }
             | Self::WorkersPaused { for_ms, .. }
+            | Self::MetricsFrozen { for_ms, .. }
             | Self::MemoryShortage { for_ms, .. }
             | Self::BlockOwner { for_ms, .. }
             | Self::WorkerPath { for_ms, .. }
@@ -359,6 +369,7 @@ impl Fault {
             Self::WorkerRestart { .. }
                 | Self::WorkersDown { .. }
                 | Self::WorkersPaused { .. }
+                | Self::MetricsFrozen { .. }
                 | Self::MemoryShortage { .. }
                 | Self::Add { .. }
                 | Self::Drain { .. }

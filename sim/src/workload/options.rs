@@ -46,6 +46,8 @@ pub enum RequestForm {
     Crashing,
     /// Gets status 500 from every engine, like a request with a dead image link.
     Failing,
+    /// Gets this status if a gateway repeats it after an engine has accepted it, like behind an idempotency check.
+    FailingRepeats(u16),
 }
 
 impl RequestForm {

@@ -103,6 +103,7 @@ impl World {
             | Fault::WorkerRestart { .. }
             | Fault::WorkersDown { .. }
             | Fault::WorkersPaused { .. }
+            | Fault::MetricsFrozen { .. }
             | Fault::MemoryShortage { .. }
             | Fault::WorkerPath { .. }
             | Fault::Unsubscribe { .. }
@@ -136,6 +137,11 @@ impl World {
                 count,
                 for_ms,
             } => self.pause_engines(worker..worker + count, for_ms),
+            Fault::MetricsFrozen {
+                worker,
+                count,
+                for_ms,
+            } => self.freeze_metrics(worker..worker + count, for_ms),
             Fault::MemoryShortage {
                 running_max,
                 for_ms,

@@ -2,15 +2,18 @@
 
 use covey_simulator::compare::Method;
 use covey_simulator::scenario::{Event, Fault, Plan};
-use covey_simulator::workload::Source;
+use covey_simulator::workload::{ClientPlan, RequestForm, Source};
 use covey_simulator::world::{RunOptions, World};
 
-/// Pauses `count` of three workers for 40 s. Returns how many requests left a stalled worker.
-fn run(count: usize) -> u64 {
+/// Pauses `count` of three workers for 40 s. Returns how often a coverage `counter` was hit.
+fn run(count: usize, form: RequestForm, counter: &str) -> u64 {
     let mut serving = Plan::from_seed(2).serving.unwrap();
     serving.workload = Source::Short {
         per_s: vec![10],
-        clients: vec![Default::default()],
+        clients: vec![ClientPlan {
+            form,
+            ..ClientPlan::default()
+        }],
     };
     serving.groups.clear();
     serving.engine = Default::default();
@@ -41,16 +44,22 @@ fn run(count: usize) -> u64 {
     let mut requests = world.served().iter();
     assert!(requests.all(|request| request.failed_at_us.is_none()));
 
-    let moved = outcome.coverage_counters.get("request-left-stall");
-    moved.copied().unwrap_or(0)
+    outcome.coverage_counters.get(counter).copied().unwrap_or(0)
 }
 
 #[test]
-fn requests_leave_a_stalled_worker() {
-    assert!(run(1) > 0);
+fn hedges_overtake_the_attempts_at_a_stalled_worker() {
+    assert!(run(1, RequestForm::Plain, "hedge-won") > 0);
+}
+
+#[test]
+fn a_failed_hedge_leaves_the_request_to_its_first_attempt() {
+    for status in [500, 503] {
+        assert!(run(1, RequestForm::FailingRepeats(status), "hedge-failed") > 0);
+    }
 }
 
 #[test]
 fn a_pool_that_pauses_as_a_whole_fails_no_request() {
-    run(3);
+    run(3, RequestForm::Plain, "request-hedged");
 }

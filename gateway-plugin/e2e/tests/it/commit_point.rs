@@ -493,7 +493,7 @@ async fn a_stored_response_is_never_looked_for_at_another_worker() {
     assert_eq!((post(next).await, workers[0].requests().len()), (503, 0));
 }
 
-/// The timeout for dead workers is 30 s, and is checked every 5 s.
+/// The response takes longer than TCP keep-alives need to close a dead connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_that_leaves_finishes_its_requests() {
     let slow = |_: &_| {

@@ -1,7 +1,9 @@
 //! Workers that fail, stall or disappear, and gateways that exhaust a resource. The gateway is a real process, as in
 //! production. Each test is named after a hazard that was found with real engines and clients.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::timeout;
 
 use crate::kit::*;
 
@@ -35,27 +37,32 @@ async fn idle_connections_of_clients_are_bounded_and_others_wait() {
     assert_eq!(waiting.await, Some(200));
 }
 
-/// A stopped process (SIGSTOP) still accepts connections and keeps those it has.
+/// A server that answers nothing else while it generates looks like a stopped one, but its connections are alive.
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_at_a_stopped_worker_end_after_half_a_minute() {
-    let worker =
-        FakeWorker::start(|_| vec![sse_head(), Step::Send(delta("one").into()), Step::Await]).await;
+async fn requests_outlast_a_worker_that_answers_no_probe() {
+    let worker = FakeWorker::start(|request| {
+        if String::from_utf8_lossy(&request.body).contains("hello") {
+            vec![sse_head(), raw(&delta("one")), Step::Await, raw(DONE)]
+        } else {
+            vec![Step::Await, chat_json("hi")]
+        }
+    })
+    .await;
     let process = Process::for_workers(&[&worker], &["limits.health_interval = '1s'"]).await;
+    let stream = process.chat(&chat_body("hello", true)).await;
     let client = client();
-    let sent = Instant::now();
-    let mut response = process.chat(&chat_body("hello", true)).await;
-    response.chunk().await.expect("a piece");
-    worker.state().is_stopped = true;
+    let mut whole = std::pin::pin!(chat(&client, &process, 1));
 
-    let waiting = chat(&client, &process, 1);
-    let (broken, status) = tokio::join!(response.chunk(), waiting);
-    assert!(
-        broken.is_err(),
-        "the client must see that the response is incomplete"
-    );
-    assert_eq!(status, Some(504));
-    assert!(sent.elapsed().as_secs() >= 28, "{:?}", sent.elapsed());
-    assert_within(sent.elapsed(), 45);
+    let stop = async {
+        until("the worker has both", || worker.requests().len() == 2).await;
+        worker.state().is_stopped = true;
+    };
+    let (early, ()) = tokio::join!(timeout(Duration::from_secs(40), &mut whole), stop);
+    assert!(early.is_err(), "{early:?}");
+
+    worker.release(2);
+    assert_eq!(whole.await, Some(200));
+    assert!(stream.text().await.unwrap().ends_with(DONE));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use crate::kit::*;
 
 const UP: &str = "covey_worker_up";
 
-/// Longer than the silence after which a request leaves an unreachable worker.
+/// Longer than the silence after which a request at an unreachable worker is hedged.
 const LONG_SILENCE: Duration = Duration::from_secs(10);
 
 #[tokio::test]
@@ -43,7 +43,12 @@ async fn hold_request(
     for engine in &*engines {
         engine.state().response = Some(vec![Step::Await, chat_json("late")]);
     }
-    let gateway = Process::at(&urls(engines), &[NO_MODELS]).await;
+    // The stall timeout follows from this interval, and must not end within a test.
+    let gateway = Process::at(
+        &urls(engines),
+        &[NO_MODELS, "limits.probe_interval = '20s'"],
+    )
+    .await;
     let status = tokio::spawn(status_of(
         gateway
             .post("/v1/chat/completions")

@@ -41,7 +41,7 @@ pub enum Fault {
     Busy,
     /// The connection to the worker broke after the request was sent.
     Broken,
-    /// The worker sent nothing and answered no probe for too long.
+    /// The worker's host stopped acknowledging the connection, or a hedge overtook the attempt.
     Silent,
     /// The worker rejected the gateway's API key, which the operator must fix.
     WorkerUnauthorized,

@@ -132,7 +132,7 @@ pub(super) async fn pick(
     let observer = Observer::new(&context, lease);
     let sidecar_leases = [prefill, encode];
     for lease in sidecar_leases.iter().flatten() {
-        record.start_attempt(lease.decision());
+        record.start_attempt(lease);
     }
     let deadline = dispatch
         .first_token_timeout()

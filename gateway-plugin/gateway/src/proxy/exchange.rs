@@ -29,7 +29,8 @@ use super::outgoing::Outgoing;
 use super::prefill::{Cause, Prefilled};
 use super::relay::{Relay, SEGMENT_BYTES};
 use super::tunnel::Tunnel;
-use super::upstream::Upstream;
+use super::upstream::{Upstream, connection_fault};
+use super::watchdog::Watchdog;
 use super::websocket;
 use crate::http::fault::Fault;
 use crate::http::headers;
@@ -50,6 +51,8 @@ pub(super) struct AttemptOutcome {
     pub(super) result: Result<Response, Fault>,
     /// Set if the attempt failed in a way that may be retried on another worker.
     pub(super) failed: Option<FailedAttempt>,
+    /// Whether the response is successful so far, and has not ended empty or incomplete.
+    pub(super) has_output: bool,
 }
 
 /// What the router needs to decide on a retry.
@@ -60,7 +63,7 @@ pub(super) struct FailedAttempt {
 
 impl FailedAttempt {
     fn take(observer: &mut Observer, failure: Option<Failure>) -> Option<Self> {
-        let lease = observer.take_failed_lease()?;
+        let lease = observer.release_response()?;
         Some(Self {
             lease,
             failure: failure?,
@@ -74,7 +77,32 @@ impl AttemptOutcome {
         Self {
             result: Err(fault),
             failed: None,
+            has_output: false,
         }
+    }
+
+    /// Creates a failed result for a lease whose worker never got the request.
+    pub(super) fn retryable(fault: Fault, lease: Lease, failure: Failure) -> Self {
+        let lease = Box::new(lease);
+        Self {
+            failed: Some(FailedAttempt { lease, failure }),
+            ..Self::fatal(fault)
+        }
+    }
+
+    /// Returns whether the client should get this result, even if a hedge is still running.
+    pub(super) const fn is_final(&self) -> bool {
+        match self.result {
+            Ok(_) => self.failed.is_none(),
+            Err(fault) => matches!(fault, Fault::FirstTokenTimeout),
+        }
+    }
+
+    /// Returns whether an engine may have worked on the request.
+    pub(super) fn may_have_started(&self) -> bool {
+        self.failed
+            .as_ref()
+            .is_none_or(|failed| failed.failure.may_have_started())
     }
 }
 
@@ -127,16 +155,22 @@ impl AttemptError {
 }
 
 /// Sends the request to the observer's worker. Returns at the commit point with a response that relays the rest, or
-/// earlier if the worker fails, appears dead, is replaced after a stall, or misses the first-token timeout.
+/// earlier if the worker fails or misses the first-token timeout.
 pub(super) async fn exchange(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
     mut prefilled: Option<&mut Prefilled>,
     mut observer: Observer,
+    watchdog: &Watchdog,
 ) -> AttemptOutcome {
-    observer.keep_failed_lease();
-    let mut silence = observer.silence_timeout();
+    observer.hold_response();
+    let watched = [
+        prefilled
+            .as_ref()
+            .and_then(|prefilled| prefilled.watched.clone()),
+        Some(observer.watched()),
+    ];
     let timeout = dispatch.first_token_timeout();
     let timed_out = async {
         match timeout {
@@ -156,13 +190,11 @@ pub(super) async fn exchange(
     let started = tokio::select! {
         biased;
         started = run_until_commit(upstream, holding, outgoing, prefilled.as_deref_mut(), &mut observer) => started,
-        detail = silence.abandoned(dispatch, &context.in_flight, is_replayable) => {
-            Err(AttemptError::new(Fault::Silent, detail))
-        }
         () = timed_out => {
             let detail = "the worker sent no token within limits.first_token_timeout";
             Err(AttemptError::new(Fault::FirstTokenTimeout, detail))
         }
+        never = watchdog.watch(context, dispatch, &watched, is_replayable) => match never {},
     };
 
     let (head, payload) = match started {
@@ -179,13 +211,14 @@ pub(super) async fn exchange(
                 _ => observer.failure(),
             };
             return AttemptOutcome {
-                result: Err(error.fault),
                 failed: FailedAttempt::take(&mut observer, failure),
+                ..AttemptOutcome::fatal(error.fault)
             };
         }
     };
 
     // An error response may still be retried, so it is returned together with the failure.
+    let has_output = observer.is_successful();
     let failure = observer.failure();
     let failed = FailedAttempt::take(&mut observer, failure);
     let mut headers = headers::downstream(&head.headers);
@@ -197,7 +230,7 @@ pub(super) async fn exchange(
                 headers::is_event_stream(&headers) && body.size_hint().exact().is_none();
             let keep_alive = is_open_stream
                 .then(|| KeepAlive::for_request(dispatch.request().api, &outgoing.headers));
-            ClientBody::Relay(Relay::new(held, body, observer, silence, keep_alive))
+            ClientBody::Relay(Relay::new(held, body, observer, keep_alive))
         }
         Payload::Upgraded { client, worker } => {
             websocket::add_headers(&mut headers);
@@ -205,7 +238,6 @@ pub(super) async fn exchange(
                 client,
                 worker,
                 observer,
-                silence,
             }))
         }
     });
@@ -215,6 +247,7 @@ pub(super) async fn exchange(
     AttemptOutcome {
         result: Ok(response),
         failed,
+        has_output,
     }
 }
 
@@ -315,7 +348,8 @@ async fn hold_until_output(
         observer.on_data(data, is_last);
         held.extend_from_slice(data);
 
-        let awaits_output = observer.awaits_output() && (holds_events || held.is_empty());
+        let awaits_output = (observer.awaits_output() && (holds_events || held.is_empty()))
+            || observer.is_unproven_hedge(is_event_stream);
         // Memory is charged in whole segments, rounded down.
         let keep_holding = holding.api.is_some()
             && awaits_output
@@ -392,7 +426,7 @@ async fn next_chunk(body: &mut ResponseBody) -> Result<Option<Bytes>, AttemptErr
         .frame()
         .await
         .transpose()
-        .map_err(|error| AttemptError::new(Fault::Broken, error))?;
+        .map_err(|error| AttemptError::new(connection_fault(&error), error))?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 

@@ -8,6 +8,7 @@
 //! may only go to engines that honor the salt.
 
 use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +28,7 @@ use tracing::{Instrument as _, debug};
 use super::body::{ClientBody, Response, Waiting};
 use super::context::RequestContext;
 use super::events::StreamErrorEncoder;
-use super::exchange::{AttemptOutcome, FailedAttempt, exchange};
+use super::exchange::{AttemptOutcome, exchange};
 use super::frontend::Frontend;
 use super::keep_alive::KeepAlive;
 use super::observer::Observer;
@@ -35,6 +36,7 @@ use super::outgoing::Outgoing;
 use super::prefill::Stopped;
 use super::request::{self, Head};
 use super::rules::Rules;
+use super::watchdog::Watchdog;
 use super::worker_body::WorkerBody;
 use super::{commands, cors, models, prefill, websocket};
 use crate::config::Config;
@@ -313,7 +315,7 @@ async fn route_request(
         match timeout(interval, &mut pending).await {
             Ok(response) => return response,
             Err(_) if queues_silently && context.in_flight.is_queued.load(Ordering::Relaxed) => {}
-            Err(_) if context.in_flight.is_stuck.load(Ordering::Relaxed) => {}
+            Err(_) if context.in_flight.is_stuck() => {}
             Err(_) => break,
         }
     }
@@ -475,8 +477,8 @@ async fn send_with_retries(
     // If no worker is left to retry on, the client gets the most recent meaningful error.
     let mut last_response = None;
     let mut response = loop {
-        let (AttemptOutcome { result, failed }, decision) =
-            match attempt(&context, &mut dispatch, &outgoing).await {
+        let (AttemptOutcome { result, failed, .. }, decision) =
+            match hedged_attempt(&context, &mut dispatch, &outgoing).await {
                 Ok(attempted) => attempted,
                 Err(NotSent::Revoked(fault)) => break context.record.refuse(fault),
                 Err(NotSent::Rejected(rejection)) => {
@@ -564,12 +566,78 @@ async fn authorized_lease(
     }
 }
 
+/// The result of an attempt, with its routing decision.
+type Attempted = Result<(AttemptOutcome, Arc<Decision>), NotSent>;
+
+/// Makes one attempt, and hedges it if its worker seems stuck. If the result is the hedge's, the hedge replaces `dispatch`.
+async fn hedged_attempt(
+    context: &RequestContext,
+    dispatch: &mut Dispatch,
+    outgoing: &Outgoing,
+) -> Attempted {
+    let watchdog = Watchdog::default();
+    let (attempted, hedge) = {
+        let mut original = pin!(attempt(context, dispatch, outgoing, &watchdog));
+        let mut hedge = tokio::select! {
+            biased;
+            attempted = &mut original => return attempted,
+            hedge = watchdog.hedge() => hedge,
+        };
+
+        // Box the future, so that other requests do not pay for its size.
+        let attempted = Box::pin(race(context, original, &mut hedge, outgoing)).await;
+        (attempted, hedge)
+    };
+
+    if !hedge.branch().is_spare() {
+        *dispatch = *hedge;
+    }
+    attempted
+}
+
+/// Runs a hedge beside the `original` attempt, until one of them has output. If one fails, the other one decides.
+async fn race(
+    context: &RequestContext,
+    mut original: Pin<&mut impl Future<Output = Attempted>>,
+    hedge: &mut Dispatch,
+    outgoing: &Outgoing,
+) -> Attempted {
+    let branch = hedge.branch().clone();
+    let watchdog = Watchdog::default();
+    let mut second = pin!(attempt(context, hedge, outgoing, &watchdog));
+
+    tokio::select! {
+        biased;
+        attempted = &mut original => {
+            if attempted.as_ref().is_ok_and(|(outcome, _)| outcome.is_final()) {
+                return attempted;
+            }
+            branch.promote_hedge();
+            drop(attempted);
+            second.await
+        }
+        attempted = &mut second => {
+            match &attempted {
+                Ok((outcome, _)) if outcome.has_output => {
+                    branch.promote_hedge();
+                    return attempted;
+                }
+                Ok((outcome, _)) if outcome.may_have_started() => {}
+                Ok(_) | Err(_) => branch.hedge_refused(),
+            }
+            drop(attempted);
+            original.await
+        }
+    }
+}
+
 /// Makes one attempt: leases a worker, starts a remote prefill if needed, and sends the request.
 async fn attempt(
     context: &RequestContext,
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
-) -> Result<(AttemptOutcome, Arc<Decision>), NotSent> {
+    watchdog: &Watchdog,
+) -> Attempted {
     let span = context.record.spans.route();
     let mut lease = authorized_lease(context, dispatch)
         .instrument(span.clone())
@@ -582,23 +650,19 @@ async fn attempt(
         // Check cache salt support again, because this worker may have been unknown when the request arrived.
         let Some(engine) = wait_for_engine_kind(lease.worker()).await else {
             lease.withdraw();
-            let retryable = AttemptOutcome {
-                result: Err(Fault::NoWorker),
-                failed: Some(FailedAttempt {
-                    lease: Box::new(lease),
-                    failure: Failure::Unreachable,
-                }),
-            };
+            let retryable = AttemptOutcome::retryable(Fault::NoWorker, lease, Failure::Unreachable);
             return Ok((retryable, decision));
         };
         if rules.ignores_salt(|| Some(engine)) {
             lease.withdraw();
-            context.record.rejected(Fault::NotIsolated);
+            if !lease.is_spare() {
+                context.record.rejected(Fault::NotIsolated);
+            }
             return Ok((AttemptOutcome::fatal(Fault::NotIsolated), decision));
         }
     }
 
-    let started = prefill::start(context, dispatch, outgoing, &mut lease).await;
+    let started = prefill::start(context, dispatch, outgoing, &mut lease, watchdog).await;
     if started.is_err() {
         lease.withdraw();
     }
@@ -607,11 +671,7 @@ async fn attempt(
         Err(Stopped::Rejected(rejection)) => return Err(NotSent::Rejected(rejection)),
         Err(Stopped::Broken) => return Ok((AttemptOutcome::fatal(Fault::Broken), decision)),
         Err(Stopped::FailedAbroad(failure)) => {
-            let lease = Box::new(lease);
-            let retryable = AttemptOutcome {
-                result: Err(Fault::Broken),
-                failed: Some(FailedAttempt { lease, failure }),
-            };
+            let retryable = AttemptOutcome::retryable(Fault::Broken, lease, failure);
             return Ok((retryable, decision));
         }
     };
@@ -628,12 +688,22 @@ async fn attempt(
     {
         // The prefill used up the first-token timeout. Fail here, so that the decode worker is not blamed.
         lease.withdraw();
-        context.record.rejected(Fault::FirstTokenTimeout);
+        if !lease.is_spare() {
+            context.record.rejected(Fault::FirstTokenTimeout);
+        }
         return Ok((AttemptOutcome::fatal(Fault::FirstTokenTimeout), decision));
     }
 
     let observer = Observer::new(context, lease);
-    let exchanged = exchange(context, dispatch, outgoing, prefilled.as_mut(), observer).await;
+    let exchanged = exchange(
+        context,
+        dispatch,
+        outgoing,
+        prefilled.as_mut(),
+        observer,
+        watchdog,
+    )
+    .await;
     Ok((exchanged, decision))
 }
 

@@ -1,7 +1,7 @@
 //! [`InFlight`]: an RAII guard that counts a request against the gateway's and the tenant's concurrency limits.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use covey::Tenant;
 use prometheus_client::metrics::gauge::Gauge;
@@ -19,8 +19,10 @@ pub(super) struct InFlight {
     pub(super) exceeds_limit: bool,
     /// Whether the request is in a queue to which `limits.queue_timeout` applies.
     pub(super) is_queued: AtomicBool,
-    /// Whether the request is at a stalled worker and cannot be retried, so that it must get no keep-alives.
-    pub(super) is_stuck: AtomicBool,
+    /// The request's attempts that are waiting for output.
+    pub(super) waiting_attempts: AtomicU32,
+    /// How many of the waiting attempts seem to make no progress.
+    pub(super) stuck_attempts: AtomicU32,
     gauge: Gauge,
     _allocation: Allocation,
 }
@@ -38,10 +40,18 @@ impl InFlight {
             key,
             exceeds_limit: false,
             is_queued: AtomicBool::new(false),
-            is_stuck: AtomicBool::new(false),
+            waiting_attempts: AtomicU32::new(0),
+            stuck_attempts: AtomicU32::new(0),
             gauge,
             _allocation: allocation,
         }
+    }
+
+    /// Returns whether the request has attempts, and none makes progress. It then gets no keep-alives, so that the
+    /// client's own timeout can end it.
+    pub(super) fn is_stuck(&self) -> bool {
+        let stuck = self.stuck_attempts.load(Ordering::Relaxed);
+        stuck > 0 && stuck == self.waiting_attempts.load(Ordering::Relaxed)
     }
 
     pub(super) fn key(&self) -> Option<&Arc<ApiKey>> {

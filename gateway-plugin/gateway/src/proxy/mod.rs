@@ -9,6 +9,7 @@
 //!
 //! - `models` serves the model list, and `commands` broadcasts engine commands to all workers.
 //! - `keep_alive` keeps silent streams open, and `events` reports errors after a stream has started.
+//! - `watchdog` starts a hedge for an attempt that seems stuck.
 //! - `websocket` routes a handshake like any other request, and `tunnel` then carries the session.
 //!
 //! Worker connections use HTTP/1.1. Responses that the gateway parses are requested without compression.
@@ -35,8 +36,9 @@ pub(crate) mod readers;
 pub(crate) mod relay;
 pub(crate) mod request;
 pub(crate) mod rules;
-mod silence;
 pub(crate) mod tunnel;
 pub(crate) mod upstream;
+mod watchdog;
+mod watched;
 pub(crate) mod websocket;
 mod worker_body;

@@ -22,7 +22,7 @@ use tracing::{Span, warn};
 
 use super::context::RequestContext;
 use super::events::is_context_overflow;
-use super::silence::SilenceTimeout;
+use super::watched::Watched;
 use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::telemetry::attempt::{Attempt, AttemptResult, Tokens};
@@ -63,7 +63,7 @@ impl Observer {
     pub(crate) fn new(context: &RequestContext, lease: Lease) -> Self {
         Self {
             stage: context.record.spans.first_byte(lease.worker().id()),
-            attempt: context.record.start_attempt(lease.decision()),
+            attempt: context.record.start_attempt(&lease),
             status: None,
             failure: None,
             failed_lease: FailedLease::End,
@@ -102,13 +102,36 @@ impl Observer {
         self.failure
     }
 
-    /// Makes a failure before any output leave the lease for [`Self::take_failed_lease`], instead of ending it.
-    pub(super) fn keep_failed_lease(&mut self) {
-        self.failed_lease = FailedLease::Keep(None);
+    /// Returns whether the attempt is a hedge that may not cancel the original attempt yet. A stream must have real
+    /// output for that, and any other response must be complete.
+    pub(super) fn is_unproven_hedge(&self, is_stream: bool) -> bool {
+        self.lease.as_ref().is_some_and(|lease| {
+            let has_streamed = is_stream && lease.has_first_token() && !lease.lacks_output();
+            !has_streamed && !lease.output().is_partial() && lease.is_spare()
+        })
     }
 
-    /// Returns the lease if the attempt has failed. From now on, a failure ends the lease again.
-    pub(super) fn take_failed_lease(&mut self) -> Option<Box<Lease>> {
+    /// Returns whether the attempt is still running, or has completed with output.
+    pub(super) fn is_successful(&self) -> bool {
+        let result = self.attempt.result.get();
+        result.is_none_or(|result| result.end == End::Completed)
+    }
+
+    /// Declares that the response is held back. A failure then leaves the lease for [`Self::release_response`].
+    pub(super) fn hold_response(&mut self) {
+        self.failed_lease = FailedLease::Keep(None);
+        if let Some(lease) = &mut self.lease {
+            lease.set_held(true);
+        }
+    }
+
+    /// Stops holding the response back, and returns the lease if the attempt has failed. From now on, a failure ends the
+    /// lease again.
+    pub(super) fn release_response(&mut self) -> Option<Box<Lease>> {
+        if let Some(lease) = &mut self.lease {
+            lease.set_held(false);
+        }
+
         match std::mem::replace(&mut self.failed_lease, FailedLease::End) {
             FailedLease::Keep(lease) => lease,
             FailedLease::End => None,
@@ -144,9 +167,13 @@ impl Observer {
         self.last_token?.checked_add(timeout)
     }
 
-    pub(super) fn silence_timeout(&self) -> SilenceTimeout {
-        let frontend = &self.context.frontend;
-        SilenceTimeout::new(&frontend.router, &frontend.upstream, &self.worker)
+    /// Returns a handle with which the watchdog follows this attempt. Call this just before the request is sent.
+    pub(super) fn watched(&self) -> Watched {
+        Watched {
+            worker: Arc::clone(&self.worker),
+            sent_at: self.router().clock().now(),
+            attempt: Arc::clone(&self.attempt),
+        }
     }
 
     pub(super) fn inter_token_timeout(&self) -> Option<Duration> {
@@ -454,13 +481,15 @@ impl Observer {
     /// Passes the attempt's result to metrics, logs and traces.
     fn record(&mut self, lease: &Lease, result: AttemptResult) {
         self.stage = Span::none();
-        self.attempt.result.get_or_init(|| result);
-        self.context.record.add_output(lease);
+        let result = self.attempt.result.get_or_init(|| result);
+        self.context.record.add_output(lease, result.end);
     }
 }
 
 impl Drop for Observer {
     fn drop(&mut self) {
-        self.finish(End::Aborted, None);
+        // An attempt that its hedge has overtaken counts as its worker's failure.
+        let is_overtaken = self.lease.is_some() && self.attempt.is_overtaken();
+        self.finish(End::Aborted, is_overtaken.then_some(Fault::Silent));
     }
 }

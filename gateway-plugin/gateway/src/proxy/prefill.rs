@@ -29,10 +29,10 @@ use tracing::warn;
 use super::context::RequestContext;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
-use super::silence::UNREACHABLE;
-use super::upstream::Upstream;
+use super::upstream::{Upstream, connection_fault};
+use super::watchdog::Watchdog;
+use super::watched::Watched;
 use super::worker_body::WorkerBody;
-use crate::http::fault::Fault;
 use crate::http::upload::Upload;
 use crate::telemetry::log_limit::LogLimit;
 
@@ -48,6 +48,8 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// A remote prefill that has finished (vLLM) or is under way (SGLang).
 pub(super) struct Prefilled {
     pub(super) decision: Arc<Decision>,
+    /// The prefill attempt, if it runs beside the decode attempt.
+    pub(super) watched: Option<Watched>,
     /// The request body for the decode worker, in chunks.
     body: Vec<Bytes>,
     api: Api,
@@ -162,6 +164,7 @@ pub(super) async fn start(
     dispatch: &mut Dispatch,
     outgoing: &Outgoing,
     decode: &mut Lease,
+    watchdog: &Watchdog,
 ) -> Result<Option<Prefilled>, Stopped> {
     if decode.decision().role != Role::Decode {
         return Ok(None);
@@ -195,7 +198,7 @@ pub(super) async fn start(
             let Some(prefill_body) = edit.await else {
                 return Ok(None);
             };
-            run_vllm_prefill(context, dispatch, original, prefill_body, decode).await
+            run_vllm_prefill(context, dispatch, original, prefill_body, decode, watchdog).await
         }
         Transfer::Sglang => {
             let Some(lease) = dispatch.prefill(decode)? else {
@@ -209,7 +212,7 @@ pub(super) async fn start(
                 in_flight: in_flight.ok_or(Rejection::QueueFull)?,
                 ..context.clone()
             };
-            Ok(spawn_sglang_prefill(&context, dispatch, original, lease))
+            Ok(spawn_sglang_prefill(&context, original, lease))
         }
     }
 }
@@ -300,6 +303,7 @@ async fn run_vllm_prefill(
     original: ClientRequest<'_>,
     body: Vec<Bytes>,
     decode: &mut Lease,
+    watchdog: &Watchdog,
 ) -> Result<Option<Prefilled>, Stopped> {
     loop {
         let Some(lease) = dispatch.prefill(decode).ok().flatten() else {
@@ -313,16 +317,20 @@ async fn run_vllm_prefill(
 
         let time_left = dispatch.first_token_timeout().unwrap_or(Duration::MAX);
         let observer = Observer::new(context, lease);
-        let mut silence = observer.silence_timeout();
+        let watched = [Some(observer.watched())];
         let sending = send(
             &context.frontend.upstream,
             request,
             original.outgoing.key_rejections(&spec),
             observer,
-            silence.abandoned(dispatch, &context.in_flight, true),
             || true,
         );
-        let Ok(result) = timeout(time_left, sending).await else {
+        let result = tokio::select! {
+            biased;
+            result = timeout(time_left, sending) => result,
+            never = watchdog.watch(context, dispatch, &watched, true) => match never {},
+        };
+        let Ok(result) = result else {
             // The caller finds that no time is left for the decode worker either, and responds with 504.
             return Ok(None);
         };
@@ -342,6 +350,7 @@ async fn run_vllm_prefill(
         let fields = format!("\"kv_transfer_params\":{params}");
         return Ok(Some(Prefilled {
             decision,
+            watched: None,
             body: with_fields(original.unclosed_body, &fields),
             api: original.api,
             state: PrefillState::FinishedBeforeDecode,
@@ -373,13 +382,12 @@ const fn is_invalid_request(failure: Failure) -> bool {
 /// Sends a request to a prefill worker and returns the response body.
 ///
 /// `key_rejections` are the statuses that mean the gateway's API key was rejected. A failure only counts against the
-/// worker if the result `is_needed` at that point. `abandoned` completes with a log message to give up on the worker.
+/// worker if the result `is_needed` at that point.
 async fn send(
     upstream: &Upstream,
     request: axum::http::Request<WorkerBody>,
     key_rejections: &[axum::http::StatusCode],
     mut observer: Observer,
-    abandoned: impl Future<Output = &'static str>,
     is_needed: impl Fn() -> bool,
 ) -> Result<Bytes, Failure> {
     let exchange = async {
@@ -388,15 +396,11 @@ async fn send(
             .map_err(|failure| (failure.fault, failure.detail))?
             .into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| (Fault::Broken, error.to_string()))?;
+        let body = body.map_err(|error| (connection_fault(&*error), error.to_string()))?;
         Ok((head, body.to_bytes()))
     };
-    let result = tokio::select! {
-        result = exchange => result,
-        detail = abandoned => Err((Fault::Silent, detail.to_owned())),
-    };
 
-    match result {
+    match exchange.await {
         Ok((head, _)) if !head.status.is_success() && !is_needed() => {}
         Err(_) if !is_needed() => {}
         Ok((head, _)) if key_rejections.contains(&head.status) => {
@@ -414,11 +418,10 @@ async fn send(
     Err(observer.failure().unwrap_or(Failure::Unreachable))
 }
 
-/// Starts an SGLang prefill in a background task, which runs to completion even if the decode response ends first.
-/// Returns `None` if no request can be built for the worker.
+/// Starts an SGLang prefill in a background task, which runs to completion even if the decode response ends first,
+/// unless its worker seems stuck as well. Returns `None` if no request can be built for the worker.
 fn spawn_sglang_prefill(
     context: &RequestContext,
-    dispatch: &Dispatch,
     original: ClientRequest<'_>,
     lease: Lease,
 ) -> Option<Prefilled> {
@@ -428,26 +431,17 @@ fn spawn_sglang_prefill(
     let request = original.outgoing.request(&spec, Some(body.clone())).ok()?;
 
     let frontend = Arc::clone(&context.frontend);
-    let patience = dispatch.patience(lease.worker());
     let observer = Observer::new(context, lease);
     let key_rejections = original.outgoing.key_rejections(&spec);
     let (mut sender, receiver) = oneshot::channel();
+    let watched = observer.watched();
+    let prefill = watched.clone();
     tokio::spawn(async move {
         let is_needed = || !sender.is_closed();
-        let mut silence = observer.silence_timeout();
-        let abandoned = async {
-            silence.expired_with(patience).await;
-            UNREACHABLE
+        let result = tokio::select! {
+            result = send(&frontend.upstream, request, key_rejections, observer, is_needed) => result,
+            () = prefill.stuck_and_unneeded(&frontend, is_needed) => return,
         };
-        let result = send(
-            &frontend.upstream,
-            request,
-            key_rejections,
-            observer,
-            abandoned,
-            is_needed,
-        )
-        .await;
         let Err(failure) = result else { return };
 
         if is_invalid_request(failure) {
@@ -461,6 +455,7 @@ fn spawn_sglang_prefill(
 
     Some(Prefilled {
         decision,
+        watched: Some(watched),
         body,
         api: original.api,
         state: PrefillState::Running(receiver),

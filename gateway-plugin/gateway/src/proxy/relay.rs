@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::connection::ResponseBody;
 use super::keep_alive::{KeepAlive, KeepAliveTimer};
 use super::observer::Observer;
-use super::silence::{SilenceTimeout, UNREACHABLE};
+use super::upstream::connection_fault;
 use crate::http::budget::Allocation;
 use crate::http::fault::Fault;
 use crate::http::supervisor::{self, Supervised};
@@ -42,7 +42,6 @@ pub(crate) struct Relay(Arc<Mutex<State>>);
 struct State {
     incoming: ResponseBody,
     observer: Observer,
-    silence: SilenceTimeout,
     /// `limits.inter_token_timeout`, and its timer.
     token_timeout: Option<(Duration, Timer)>,
     /// `None` if this response gets no keep-alives.
@@ -80,7 +79,6 @@ impl Relay {
         first: Vec<u8>,
         incoming: ResponseBody,
         mut observer: Observer,
-        silence: SilenceTimeout,
         keep_alive: Option<KeepAlive>,
     ) -> Self {
         let source = if incoming.is_end_stream() {
@@ -108,7 +106,6 @@ impl Relay {
             keep_alive,
             incoming,
             observer,
-            silence,
             source,
             buffered_bytes,
             buffered,
@@ -238,7 +235,7 @@ impl State {
         ready!(poll_budget(cx));
 
         let (fault, detail) = match Pin::new(&mut self.incoming).poll_frame(cx) {
-            Poll::Ready(Some(Err(error))) => (Fault::Broken, error.to_string()),
+            Poll::Ready(Some(Err(error))) => (connection_fault(&error), error.to_string()),
             Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
                 let data = frame.into_data().unwrap_or_default();
                 let is_last = self.incoming.is_end_stream();
@@ -256,8 +253,9 @@ impl State {
             }
             Poll::Pending => {
                 self.lagging_since = None;
-                let (fault, detail) = ready!(self.poll_timeouts(cx));
-                (fault, detail.to_owned())
+                ready!(self.poll_token_timeout(cx));
+                let detail = "the worker sent no token within limits.inter_token_timeout";
+                (Fault::InterTokenTimeout, detail.to_owned())
             }
         };
 
@@ -269,18 +267,14 @@ impl State {
         Poll::Ready(None)
     }
 
-    /// Completes with a fault and a log message if the inter-token timeout expires or the worker appears dead.
-    fn poll_timeouts(&mut self, cx: &mut Context<'_>) -> Poll<(Fault, &'static str)> {
+    /// Completes if the inter-token timeout expires.
+    fn poll_token_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some((timeout, timer)) = &mut self.token_timeout
             && let Some(deadline) = self.observer.token_deadline(*timeout)
-            && timer.poll_until(deadline.into(), cx).is_ready()
         {
-            let detail = "the worker sent no token within limits.inter_token_timeout";
-            return Poll::Ready((Fault::InterTokenTimeout, detail));
+            return timer.poll_until(deadline.into(), cx);
         }
-
-        ready!(self.silence.poll_expired(cx));
-        Poll::Ready((Fault::Silent, UNREACHABLE))
+        Poll::Pending
     }
 
     /// Buffers whatever the worker has sent, until the memory budget is exhausted.

@@ -17,8 +17,6 @@ use tokio::time::timeout;
 
 use super::frames::{CloseStatus, Frames};
 use super::observer::Observer;
-use super::silence::{SilenceTimeout, UNREACHABLE};
-use crate::http::fault::Fault;
 use crate::lifecycle::SESSION_END_TIMEOUT;
 
 /// Time for the closing handshake after one side has closed its connection. WebSocket has no
@@ -32,7 +30,6 @@ pub(crate) struct Tunnel {
     pub(super) client: OnUpgrade,
     pub(super) worker: Upgraded,
     pub(super) observer: Observer,
-    pub(super) silence: SilenceTimeout,
 }
 
 impl Tunnel {
@@ -51,9 +48,7 @@ impl Tunnel {
             // An I/O error in either direction is treated like EOF.
             let mut downstream = pin!(async {
                 let observer = &mut self.observer;
-                let silence = &mut self.silence;
-                let _ = copy_observed(&mut from_worker, &mut to_client, observer, silence, closing)
-                    .await;
+                let _ = copy_observed(&mut from_worker, &mut to_client, observer, closing).await;
                 let _ = to_client.shutdown().await;
             });
 
@@ -90,13 +85,12 @@ impl Tunnel {
     }
 }
 
-/// Copies from the worker to the client until the worker closes or appears dead. When `closing` delivers a status,
+/// Copies from the worker to the client until the worker closes. When `closing` delivers a status,
 /// finishes the current frame and then sends a Close frame.
 async fn copy_observed(
     worker: &mut (impl AsyncRead + Unpin),
     client: &mut (impl AsyncWrite + Unpin),
     observer: &mut Observer,
-    silence: &mut SilenceTimeout,
     mut closing: oneshot::Receiver<CloseStatus>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -121,10 +115,6 @@ async fn copy_observed(
                 continue;
             }
             len = worker.read(&mut buffer[..read_limit]) => len?,
-            () = silence.expired() => {
-                observer.failed(Fault::Silent, &UNREACHABLE);
-                0
-            }
         };
         if len == 0 {
             return Ok(());

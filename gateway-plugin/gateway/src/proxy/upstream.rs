@@ -19,7 +19,9 @@ use super::connection::{Connection, ConnectionPool, ResponseBody};
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
 
-/// TCP keep-alive settings. Workers can be silent for minutes, so only these probes detect a half-open connection.
+/// TCP keep-alive settings. A busy server can be silent for minutes, but its kernel still acknowledges these probes, so
+/// only they can show that a connection is dead. `TCP_USER_TIMEOUT` is not set, because it would also close the
+/// connection to a busy server that has yet to read a large request.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 4;
@@ -27,8 +29,7 @@ const KEEPALIVE_RETRIES: u32 = 4;
 /// Why a request got no response.
 #[derive(Debug)]
 pub(crate) struct SendError {
-    /// [`Fault::Connect`] or [`Fault::Resources`] if nothing was sent, and [`Fault::Broken`] if the worker may have
-    /// received the request.
+    /// [`Fault::Connect`] or [`Fault::Resources`] if nothing was sent, or else a [`connection_fault`].
     pub(crate) fault: Fault,
     pub(crate) detail: String,
     /// The I/O error, if one prevented the connection from being established.
@@ -90,18 +91,20 @@ impl Upstream {
                 Err(error) => error,
             };
 
-            let fault = match error.take_message() {
+            let unsent = error.take_message();
+            let error = error.into_error();
+            let fault = match unsent {
                 // The worker closed this pooled connection while it was idle. Try again with another one.
                 Some(unsent) if is_pooled => {
                     request = unsent;
                     continue;
                 }
                 Some(_) => Fault::Connect,
-                None => Fault::Broken,
+                None => connection_fault(&error),
             };
             return Err(SendError {
                 fault,
-                detail: causes(&error.into_error()),
+                detail: causes(&error),
                 connect_error: None,
             });
         }
@@ -123,6 +126,22 @@ impl Upstream {
     }
 }
 
+/// Classifies the loss of a connection on which the worker may have received a request.
+pub(super) fn connection_fault(error: &(dyn Error + 'static)) -> Fault {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+
+    match io_error_kind(error) {
+        Some(TimedOut | HostUnreachable | NetworkUnreachable) => Fault::Silent,
+        Some(_) | None => Fault::Broken,
+    }
+}
+
+fn io_error_kind(error: &(dyn Error + 'static)) -> Option<io::ErrorKind> {
+    source_chain(error)
+        .find_map(|cause| cause.downcast_ref::<io::Error>())
+        .map(io::Error::kind)
+}
+
 /// Classifies a failure to connect. Running out of local resources, such as ports, is not the worker's fault.
 fn connect_error(error: &(dyn Error + 'static)) -> SendError {
     let fault = if is_local_resource_error(error) {
@@ -130,12 +149,11 @@ fn connect_error(error: &(dyn Error + 'static)) -> SendError {
     } else {
         Fault::Connect
     };
-    let io_error = source_chain(error).find_map(|cause| cause.downcast_ref::<io::Error>());
 
     SendError {
         fault,
         detail: causes(error),
-        connect_error: io_error.map(io::Error::kind),
+        connect_error: io_error_kind(error),
     }
 }
 

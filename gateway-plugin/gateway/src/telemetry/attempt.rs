@@ -1,6 +1,6 @@
 //! Tracks one attempt to serve a request on one worker.
 //!
-//! A request has several attempts if it is retried or uses prefill/decode disaggregation. Each [`Attempt`] is shared
+//! A request has several attempts if it is retried or hedged, or uses prefill/decode disaggregation. Each [`Attempt`] is shared
 //! between the request's record and the decision log.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use covey::{End, Failure, Lease};
 use covey_prompt::Usage;
-use covey_router::Decision;
+use covey_router::{Branch, Decision};
 
 use crate::clock::unix_ms;
 use crate::http::fault::Fault;
@@ -21,6 +21,7 @@ pub(crate) struct Attempt {
     pub(super) request_id: RequestId,
     pub(super) tenant: Option<Arc<str>>,
     pub(super) decision: Arc<Decision>,
+    pub(super) branch: Option<Branch>,
     pub(super) unix_ms: u64,
     pub(super) started: Instant,
     pub(crate) first_token: OnceLock<Instant>,
@@ -37,17 +38,47 @@ impl Attempt {
         request_id: RequestId,
         tenant: Option<Arc<str>>,
         decision: Arc<Decision>,
+        branch: Option<Branch>,
     ) -> Self {
         Self {
             request_id,
             tenant,
             decision,
+            branch,
             unix_ms: unix_ms(),
             started: Instant::now(),
             first_token: OnceLock::new(),
             result: OnceLock::new(),
             has_overflowed: AtomicBool::new(false),
         }
+    }
+
+    /// Returns whether the attempt belongs to the request's hedge.
+    pub(super) fn is_hedge(&self) -> bool {
+        self.branch.as_ref().is_some_and(Branch::is_hedge)
+    }
+
+    /// Returns whether the request was hedged, and the client gets the result of its other attempt.
+    pub(super) fn is_spare(&self) -> bool {
+        self.branch.as_ref().is_some_and(Branch::is_spare)
+    }
+
+    /// Returns whether a hedge has taken this attempt's place.
+    pub(crate) fn is_overtaken(&self) -> bool {
+        self.is_spare() && !self.is_hedge()
+    }
+
+    /// Returns whether the gateway has cancelled this hedge, because the original attempt had output first.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.is_spare() && self.end_without_fault() == Some(End::Aborted)
+    }
+
+    /// Returns the attempt's final state, as `covey explain` and the dashboard show it.
+    pub(super) fn ending(&self) -> Option<&'static str> {
+        if self.is_cancelled() {
+            return Some("cancelled");
+        }
+        self.result.get().map(AttemptResult::state)
     }
 
     /// Returns how long the client waited for its first output, including queue time. Keeps growing until the first
@@ -99,7 +130,7 @@ pub(crate) struct AttemptResult {
 }
 
 impl AttemptResult {
-    /// Returns the attempt's final state, as `covey explain` and the dashboard show it.
+    /// Names the way in which the attempt has ended.
     pub(super) const fn state(&self) -> &'static str {
         match self.end {
             _ if self.fault.is_some() => "failed",

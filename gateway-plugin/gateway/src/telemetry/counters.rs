@@ -75,6 +75,9 @@ metric_set! {
         /// Retries on another worker
         #[name = "covey_gateway_retries"]
         retries: Counter,
+        /// Second attempts beside one that seemed stuck, by whether they took over the request
+        #[name = "covey_gateway_hedges"]
+        hedges: CounterBy = CounterBy::new("outcome", ["won", "lost"]),
         /// Requests that a worker in another zone served, by that zone
         #[name = "covey_gateway_spillover_requests"]
         spillovers: CounterBy<String> = CounterBy::new("zone", []),
@@ -197,6 +200,11 @@ impl Counters {
             self.count_result(attempt, summary);
         }
 
+        if let Some(hedge) = details.attempts.iter().find(|attempt| attempt.is_hedge()) {
+            self.hedges
+                .inc(if hedge.is_spare() { "lost" } else { "won" });
+        }
+
         if let Some(Attempt { decision, .. }) = summary.generating
             && decision.is_remote
             && let Some(zone) = &decision.zone
@@ -209,7 +217,7 @@ impl Counters {
         } else if details
             .attempts
             .iter()
-            .any(|attempt| attempt.end_without_fault() == Some(End::Aborted))
+            .any(|attempt| attempt.end_without_fault() == Some(End::Aborted) && !attempt.is_spare())
         {
             self.client_aborts.inc();
         }

@@ -12,9 +12,9 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, Response};
-use covey::{Api, Dispatch, Lease, Rejection, Request, Work};
+use covey::{Api, Dispatch, End, Lease, Rejection, Request, Work};
+use covey_router::Router;
 use covey_router::workers::ModelCard;
-use covey_router::{Decision, Router};
 use covey_status::own::{Caller, Familiarity, FinishedRequest, LocalResults, RequestOutcome};
 use parking_lot::Mutex;
 use tracing::info;
@@ -207,11 +207,13 @@ impl RequestRecord {
     }
 
     /// Records that the request is being sent to a worker. The caller stores the result in the returned attempt.
-    pub(crate) fn start_attempt(&self, decision: &Arc<Decision>) -> Arc<Attempt> {
+    pub(crate) fn start_attempt(&self, lease: &Lease) -> Arc<Attempt> {
+        let decision = lease.decision();
         let attempt = Arc::new(Attempt::new(
             self.id.clone(),
             self.identity.name.clone(),
             Arc::clone(decision),
+            lease.branch().cloned(),
         ));
 
         // Log the decision immediately, so that `covey explain` can also find a request that hangs.
@@ -230,9 +232,10 @@ impl RequestRecord {
     }
 
     /// Adds the response's block hashes to the `covey trace` sample, if there is one.
-    pub(crate) fn add_output(&self, lease: &Lease) {
+    pub(crate) fn add_output(&self, lease: &Lease, end: End) {
         if let Some(sample) = &mut *self.sample.lock()
             && lease.decision().role.generates()
+            && (end == End::Completed || !lease.is_spare())
         {
             sample.ended(lease);
         }

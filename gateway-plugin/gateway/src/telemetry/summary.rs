@@ -42,12 +42,12 @@ pub(super) struct RequestDetails {
 }
 
 impl RequestDetails {
-    /// Returns the last attempt whose worker role satisfies `has_role`.
+    /// Returns the last attempt whose worker role satisfies `has_role`, ignoring the loser of a hedged request.
     fn last_attempt(&self, has_role: fn(Role) -> bool) -> Option<&Attempt> {
         self.attempts
             .iter()
             .map(Arc::as_ref)
-            .rfind(|attempt| has_role(attempt.decision.role))
+            .rfind(|attempt| has_role(attempt.decision.role) && !attempt.is_spare())
     }
 
     /// Returns when an attempt produced its first token. Only streaming responses reveal this.
@@ -207,6 +207,7 @@ impl<'a> Summary<'a> {
             }
             (Some(fault), _) => RequestOutcome::Broken(fault.name()),
             (None, End::Completed) => RequestOutcome::Completed,
+            _ if attempt.is_cancelled() => return None,
             (None, End::Aborted) => RequestOutcome::Disconnected,
             (None, End::Truncated) => TRUNCATED,
             (None, End::Empty) => RequestOutcome::Empty,

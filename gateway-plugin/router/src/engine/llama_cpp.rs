@@ -57,8 +57,8 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
         "llamacpp:requests_deferred" => {
             metrics.add_requests(sample, |requests| &mut requests.waiting)
         }
-        // This counter grows with every batch, including prefill. The token counters grow only when a request ends.
-        "llamacpp:n_decode_total" => metrics.add_activity(sample).counts_tokens = true,
+        // No counter can prove a stall. `n_decode_total` grows only after a batch, which can take minutes on a CPU, and
+        // since build 10429 the server answers scrapes during a batch. The token counters grow even less often.
         _ => {}
     }
 }

@@ -57,7 +57,7 @@ pub(super) struct RankMetrics {
     /// A checksum of the series that change while the engine makes progress. Used to detect stalls.
     activity: u64,
     /// Whether `activity` includes a series that changes with every generated token.
-    pub(super) counts_tokens: bool,
+    counts_tokens: bool,
 }
 
 /// One line: `name{labels} value`.

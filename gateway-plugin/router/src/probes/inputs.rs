@@ -20,7 +20,7 @@ use crate::scheduler::{self, Schedulers};
 use crate::scoring::PendingPrompts;
 use crate::tenants::Accounts;
 use crate::workers::probing::{
-    Measurement, Patience, Ping, Probe, Probing, REQUESTED_PAUSE, ReadError, Silence, SilentRequest,
+    Measurement, Ping, Probe, Probing, REQUESTED_PAUSE, ReadError, Silence, SilentRequest,
 };
 use crate::workers::{Check, Description, Fleet, Outliers, Transition, Worker};
 
@@ -110,7 +110,7 @@ impl Probes {
     }
 
     /// Decides what to do about a request that was sent at `sent_at` and is waiting for data.
-    pub fn check_silence(&self, worker: &Worker, sent_at: Instant, patience: Patience) -> Silence {
+    pub fn check_silence(&self, worker: &Worker, sent_at: Instant) -> Silence {
         let now = self.clock.now();
         let health = worker.health();
 
@@ -122,7 +122,6 @@ impl Probes {
         };
         let request = SilentRequest {
             since: sent_at.max(health.last_seen()),
-            patience,
             gateways,
         };
 
@@ -134,6 +133,12 @@ impl Probes {
             worker.probing_changed.raise();
         }
         probing.liveness.check(request, now)
+    }
+
+    /// Returns whether the worker has answered neither pings nor anything else for a while since `sent_at`.
+    pub fn is_unreachable(&self, worker: &Worker, sent_at: Instant) -> bool {
+        let since = sent_at.max(worker.health().last_seen());
+        worker.probing.lock().liveness.is_unreachable(since)
     }
 
     /// Records the result of a ping that [`Self::check_silence`] asked for.

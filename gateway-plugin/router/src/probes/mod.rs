@@ -34,6 +34,6 @@ pub use self::reporter::Reporter;
 pub use self::scraper::REGISTERS_SETTLE;
 pub use self::sharing::poll_due;
 pub use crate::workers::probing::{
-    BODY_BYTES_MAX, PING_PATH, PING_TIMEOUT, Patience, Ping, Probe, ProbeFailures,
-    SILENCE_CHECK_DELAY, Silence,
+    BODY_BYTES_MAX, PING_PATH, PING_TIMEOUT, Ping, Probe, ProbeFailures, SILENCE_CHECK_DELAY,
+    Silence,
 };

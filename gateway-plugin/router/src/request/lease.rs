@@ -10,6 +10,7 @@ use std::time::Duration;
 use covey_crdt::id::{Incarnation, WorkerId};
 use covey_prompt::{Completion, Content, Output, Request, TokenCounts, Usage, Work};
 
+use super::branch::Branch;
 use super::computed_prompt::ComputedPrompt;
 use super::dispatcher::Dispatcher;
 use super::feedback::Feedback;
@@ -51,6 +52,10 @@ pub struct Lease {
     /// The prefill worker whose cache has admitted the request, until the driver asks for it.
     pub(crate) prefill: Unsent,
     pub(crate) permit: Option<Arc<Permit>>,
+    /// `None` for an attempt without a dispatch, which is never hedged.
+    pub(super) branch: Option<Branch>,
+    /// Whether the driver is holding the response back, so that the client may never learn its ID.
+    is_held: bool,
     /// The work charged to the tenant for this attempt, in tokens.
     work: Option<u64>,
     started_at: Instant,
@@ -123,6 +128,8 @@ impl Lease {
             prefill: Unsent::new(prefill),
             started_at,
             permit: None,
+            branch: None,
+            is_held: false,
             work: None,
             response: Response::Awaited,
             is_placed: false,
@@ -392,6 +399,20 @@ impl Lease {
         &self.decision
     }
 
+    /// Returns the attempt's branch, if it belongs to a dispatch.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn branch(&self) -> Option<&Branch> {
+        self.branch.as_ref()
+    }
+
+    /// Returns whether the request is hedged, and its other attempt leads.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_spare(&self) -> bool {
+        self.branch.as_ref().is_some_and(Branch::is_spare)
+    }
+
     /// Returns the output that was read so far.
     #[must_use]
     #[doc(hidden)]
@@ -438,19 +459,8 @@ impl Lease {
             self.output.end();
         }
 
-        if let Some(id) = self.output.take_id()
-            && self.request.is_stored
-        {
-            // Every gateway finds the worker of a stored response by this placement.
-            let key = self.dispatcher.response_key(self.request.tenant, &id);
-            let chain = Arc::clone(key.chain());
-            self.dispatcher.link.place(
-                self.worker.id(),
-                &self.incarnation,
-                key.keyspace(),
-                chain,
-                0,
-            );
+        if !self.is_held {
+            self.place_stored_response();
         }
 
         let is_generating = self.output.has_begun() && self.error_status().is_none();
@@ -473,6 +483,32 @@ impl Lease {
             health.record_progress(now)
         } else {
             health.record_seen(now)
+        }
+    }
+
+    /// Declares whether the driver is holding the response back from the client.
+    #[doc(hidden)]
+    pub fn set_held(&mut self, is_held: bool) {
+        self.is_held = is_held;
+        if !is_held {
+            self.place_stored_response();
+        }
+    }
+
+    /// Records the placement by which every gateway finds the worker of a stored response, once its ID has been read.
+    fn place_stored_response(&mut self) {
+        if let Some(id) = self.output.take_id()
+            && self.request.is_stored
+        {
+            let key = self.dispatcher.response_key(self.request.tenant, &id);
+            let chain = Arc::clone(key.chain());
+            self.dispatcher.link.place(
+                self.worker.id(),
+                &self.incarnation,
+                key.keyspace(),
+                chain,
+                0,
+            );
         }
     }
 
@@ -880,7 +916,7 @@ impl Lease {
             self.start_check(usage, self.dispatcher.clock.now());
         }
 
-        let may_return = end == End::Aborted && self.stays_pending;
+        let may_return = end == End::Aborted && self.stays_pending && !self.is_spare();
         self.end_pending(if may_return {
             AFTER_ABORT
         } else {
@@ -977,7 +1013,12 @@ impl Drop for Unsent {
 impl Drop for Lease {
     fn drop(&mut self) {
         let end = self.conclude(End::Aborted);
+        // A hedge can complete before the driver has promoted it.
+        let has_lost = self.is_spare() && end != End::Completed;
+
+        // The winner of a race blames the worker that seemed stuck.
         if end.suggests_defect()
+            && !has_lost
             && self.is_only_attempt
             && self.uses_tokens()
             && !self.is_prefill_only
@@ -989,7 +1030,12 @@ impl Drop for Lease {
             suspect.blame(&self.dispatcher, &self.pool);
         }
 
-        self.settle(end);
+        if has_lost {
+            self.charge(0, 0);
+        } else {
+            self.settle(end);
+            self.place_stored_response();
+        }
         self.record_coverage(end);
         if end.is_delivered() {
             self.record_duration();

@@ -6,10 +6,12 @@
 //!    whether a separate prefill worker takes part.
 //! 3. As the response arrives, `computed_prompt` tells the mesh what the worker has cached, and `feedback` compares the
 //!    usage report with the predictions.
-//! 4. After a failure, `retry` decides whether to try again.
+//! 4. After a failure, `retry` decides whether to try again. An attempt that only seems stuck is hedged instead, and
+//!    each of the two attempts then belongs to its own [`Branch`].
 //!
 //! The [`Dispatcher`] holds what all requests share.
 
+mod branch;
 mod computed_prompt;
 mod demands;
 mod dispatch;
@@ -21,9 +23,9 @@ mod prefill;
 mod retry;
 mod waiting_room;
 
+pub use self::branch::Branch;
 pub use self::dispatch::Dispatch;
 pub(crate) use self::dispatcher::Dispatcher;
 pub use self::dispatcher::ENGINE_START_MAX;
 pub use self::headers::{is_client_retry, session};
 pub use self::lease::Lease;
-pub use self::retry::Stall;

@@ -16,7 +16,7 @@ use crate::workers::WorkerNo;
 const VLLM_ATTEMPTS_MAX: usize = 2;
 
 /// The prefill workers that one request has tried.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct PrefillPlan {
     current: Option<WorkerNo>,
     failed: Vec<WorkerNo>,

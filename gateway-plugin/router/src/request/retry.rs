@@ -6,7 +6,7 @@
 //! - A refused request has not started, so it goes to another worker.
 //! - An attempt that may have started is repeated once, unless the request is already the client's own retry. A request
 //!   that crashes engines therefore reaches only one engine more than behind a plain load balancer.
-//! - An attempt at a stalled worker may have started too. It keeps running until its retry holds a reservation.
+//! - A hedge takes the place of that one repetition, unless its worker refuses it.
 //!
 //! Retries draw on the pool's retry budget. A successful response is never retried (I20).
 
@@ -46,7 +46,7 @@ impl Suspect {
 }
 
 /// The attempts of one request.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Retries {
     attempts: u32,
     rejections: u32,
@@ -172,19 +172,6 @@ impl Retries {
             self.context_tokens_min = worker.context_tokens() + 1;
         }
     }
-}
-
-/// What to do about an attempt that has no output yet, and whose worker may be stalled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use]
-#[doc(hidden)]
-pub enum Stall {
-    /// Keep waiting. The worker is not stalled, no other worker is doing better, or the retry is queued.
-    Wait,
-    /// Keep waiting, but send no keep-alives. The request cannot be retried, so the client's timeout has to end it.
-    NoRetry,
-    /// The retry holds a reservation. Cancel the attempt now, and report it as [`Failure::Broken`].
-    Retry,
 }
 
 /// Why a failed request is not sent again.

@@ -1,10 +1,9 @@
 //! Retries, the circuit breaker and the limits of the queue, in virtual time. No guess may harm a request (I20).
 
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 
 use super::pools::{advance, lease_at, now, poll, report, request};
 use super::*;
-use crate::Stall;
 use crate::engine::{Report, Requests};
 use crate::workers::Scope;
 
@@ -663,13 +662,21 @@ fn start_on_pair(fleet: &Fleet) -> (Dispatch, Lease, [&'static str; 2]) {
     (dispatch, lease, names)
 }
 
-fn poll_stall(dispatch: &mut Dispatch, lease: &Lease, is_replayable: bool) -> Stall {
-    let cx = Context::from_waker(Waker::noop());
-    dispatch.poll_stall(lease.worker(), is_replayable, &cx)
+fn hedge(dispatch: &mut Dispatch, lease: &Lease) -> Option<Dispatch> {
+    dispatch.hedge(lease.worker(), crate::Instant::ZERO)
+}
+
+/// Starts a request, and stalls its worker.
+fn start_stalled(fleet: &Fleet) -> (Dispatch, Lease) {
+    let mut dispatch = fleet.submit(Tenant::ANONYMOUS);
+    let lease = now(&mut dispatch).expect("a worker");
+    assert!(hedge(&mut dispatch, &lease).is_none());
+    fleet.stall(lease.worker().id().name());
+    (dispatch, lease)
 }
 
 #[test]
-fn no_request_moves_if_the_workers_of_a_paused_pool_stall_one_after_the_other() {
+fn no_request_is_hedged_if_the_workers_of_a_paused_pool_stall_one_after_the_other() {
     let fleet = Fleet::new(2);
     let (mut dispatch, lease, [own, other]) = start_on_pair(&fleet);
     for _ in 0..2 {
@@ -679,26 +686,72 @@ fn no_request_moves_if_the_workers_of_a_paused_pool_stall_one_after_the_other() 
     fleet.stall(own);
 
     assert!(!worker(&fleet.router, other).health().is_stalled());
-    assert_eq!(poll_stall(&mut dispatch, &lease, true), Stall::Wait);
-    assert_eq!(poll_stall(&mut dispatch, &lease, false), Stall::Wait);
+    assert!(hedge(&mut dispatch, &lease).is_none());
 
     report(&fleet.router, other, &gauges(0, 0, 2));
-    assert_eq!(poll_stall(&mut dispatch, &lease, false), Stall::NoRetry);
-    assert_eq!(poll_stall(&mut dispatch, &lease, true), Stall::Retry);
+    assert!(hedge(&mut dispatch, &lease).is_some());
 }
 
 #[test]
-fn leaving_a_stalled_worker_is_the_one_retry_of_a_started_request() {
+fn a_request_is_hedged_once_and_runs_on_at_most_two_engines() {
+    let fleet = Fleet::new(4);
+    let (mut dispatch, first) = start_stalled(&fleet);
+
+    let mut second = hedge(&mut dispatch, &first).expect("a hedge");
+    let lease = now(&mut second).expect("the reserved worker");
+    assert_eq!(lease.decision().attempt, 2);
+    assert_eq!(first.worker().reservations(), 1);
+
+    fleet.stall(lease.worker().id().name());
+    assert!(hedge(&mut dispatch, &first).is_none());
+    assert!(hedge(&mut second, &lease).is_none());
+    assert!(!second.retry(lease, Failure::Broken));
+    assert!(!dispatch.retry(first, Failure::Broken));
+}
+
+#[test]
+fn a_refused_hedge_does_not_use_up_the_retry_after_a_crash() {
     let fleet = Fleet::new(3);
-    let mut dispatch = fleet.submit(Tenant::ANONYMOUS);
-    let first = now(&mut dispatch).expect("a worker");
-    fleet.stall(first.worker().id().name());
+    let (mut dispatch, first) = start_stalled(&fleet);
 
-    assert_eq!(poll_stall(&mut dispatch, &first, true), Stall::Retry);
+    let second = hedge(&mut dispatch, &first).expect("a hedge");
+    second.branch().hedge_refused();
+    assert!(hedge(&mut dispatch, &first).is_none());
     assert!(dispatch.retry(first, Failure::Broken));
-    let second = now(&mut dispatch).expect("the reserved worker");
-    assert_eq!(second.decision().attempt, 2);
+}
 
-    fleet.stall(second.worker().id().name());
-    assert_eq!(poll_stall(&mut dispatch, &second, true), Stall::NoRetry);
+#[test]
+fn a_hedge_takes_only_a_free_slot_and_never_queues() {
+    let fleet = Fleet::new(2);
+    let (mut dispatch, lease, [own, other]) = start_on_pair(&fleet);
+    let mut running = fleet.fill(other);
+    fleet.stall(own);
+
+    assert!(hedge(&mut dispatch, &lease).is_none());
+    assert!(!dispatch.is_queued());
+    running.pop();
+    assert!(hedge(&mut dispatch, &lease).is_some());
+}
+
+#[test]
+fn a_request_with_side_effects_is_never_hedged() {
+    let fleet = Fleet::new(2);
+    let mut request = request(&fleet.router, "m", 10);
+    request.is_repeatable = false;
+    let mut dispatch = fleet.router.dispatch(request);
+    let lease = now(&mut dispatch).expect("a worker");
+    fleet.stall(lease.worker().id().name());
+
+    assert!(hedge(&mut dispatch, &lease).is_none());
+}
+
+#[test]
+fn a_long_prompt_is_hedged_at_once_but_keeps_its_keep_alives() {
+    let fleet = Fleet::new(2);
+    let mut dispatch = fleet.router.dispatch(request(&fleet.router, "m", 400_000));
+    let lease = now(&mut dispatch).expect("a worker");
+    fleet.stall(lease.worker().id().name());
+
+    assert!(!dispatch.lacks_progress(lease.worker(), crate::Instant::ZERO));
+    assert!(hedge(&mut dispatch, &lease).is_some());
 }

@@ -310,6 +310,15 @@ fn describe_worker_fault(fault: Fault) -> Option<String> {
             workers_with_verb(worker, count),
             format_ms(for_ms)
         ),
+        Fault::MetricsFrozen {
+            worker,
+            count,
+            for_ms,
+        } => format!(
+            "{} reporting frozen metrics for {}",
+            workers_with_verb(worker, count),
+            format_ms(for_ms)
+        ),
         Fault::MemoryShortage {
             running_max,
             for_ms,

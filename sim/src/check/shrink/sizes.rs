@@ -170,6 +170,7 @@ fn make_consistent(mut plan: Plan) -> Plan {
     for event in &mut events {
         if let Fault::WorkersDown { worker, count, .. }
         | Fault::WorkersPaused { worker, count, .. }
+        | Fault::MetricsFrozen { worker, count, .. }
         | Fault::WorkerPath { worker, count, .. } = &mut event.fault
         {
             *count = plan.workers.saturating_sub(*worker).min(*count);

@@ -430,6 +430,7 @@ impl World {
                 RequestForm::IgnoredText(_) => Some("request-ignored-text"),
                 RequestForm::Computation => Some("request-computation"),
                 RequestForm::Failing => Some("request-failing"),
+                RequestForm::FailingRepeats(_) => Some("request-failing-repeats"),
                 RequestForm::Crashing => Some("request-crashing"),
             },
         ];
@@ -501,7 +502,6 @@ impl World {
                     last_poll,
                     ..
                 }) => (node, kind, last_poll),
-                _ if request.has_queued_retry() => (request.node, WaitList::Queue, 0),
                 Some(RequestState::Sent { .. }) | None => continue,
             };
 

@@ -67,6 +67,7 @@ enum TaskState {
 }
 
 /// One attempt by a client to send a request.
+#[derive(Clone)]
 pub(super) struct Sent {
     pub(super) session: usize,
     pub(super) workload: usize,

@@ -1,20 +1,23 @@
 //! The network between gateways and workers: its faults, and requests that are on their way or unanswered.
 //!
 //! A *path* leads from one gateway (`node`) to one worker. Dropped packets are retransmitted, so a request or reply
-//! arrives when the fault ends, unless the gateway has given up by then. Between zones, requests and replies also take the
+//! arrives when the fault ends, unless TCP keep-alives have closed the connection by then. Between zones, requests and replies also take the
 //! zones' delay.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use covey_router::probes::{PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
-use covey_router::{Failure, Router, Stall, micros};
+use covey_router::probes::{PING_TIMEOUT, Ping, SILENCE_CHECK_DELAY, Silence};
+use covey_router::{Failure, Router, micros};
 
 use super::super::World;
 use super::Signal;
 use super::engines::Disruption;
 use super::requests::{Connection, Reply};
 use crate::scenario::{PathFault, has_node};
+
+/// The time after which a gateway's TCP keep-alives close a connection whose packets are dropped.
+const KEEPALIVE_TIMEOUT_US: u64 = 40_000_000;
 
 impl World {
     /// Starts a fault on the paths from the gateways in the bitmask `nodes` to `workers`. It replaces any earlier fault
@@ -75,7 +78,9 @@ impl World {
         }
 
         for request_id in self.requests_where(|request| request.connection.is_some()) {
-            let Some(connection) = self.in_flight(request_id).connection else {
+            // An earlier request in this list may have won its race against this one.
+            let request = self.serving().in_flight.get(&request_id);
+            let Some(connection) = request.and_then(|request| request.connection) else {
                 continue;
             };
             let worker = connection.worker;
@@ -83,38 +88,9 @@ impl World {
             if let Some(failure) = self.connection_failure(request_id, connection) {
                 self.close_connection(request_id, worker, failure);
             } else {
+                self.check_silence(request_id, connection);
                 self.advance_connection(request_id);
             }
-        }
-    }
-
-    /// Looks for requests at stalled workers, as often as the proxy does.
-    pub(super) fn poll_stalls(&mut self) {
-        if !self.now_us.is_multiple_of(micros(SILENCE_CHECK_DELAY)) {
-            return;
-        }
-
-        for request_id in self.requests_where(|request| request.connection.is_some()) {
-            self.poll_stall(request_id);
-        }
-    }
-
-    /// Cancels an attempt without output if its worker is stalled, and the router has reserved another one.
-    pub(super) fn poll_stall(&mut self, request_id: usize) {
-        let Some(request) = self.serving().in_flight.get(&request_id) else {
-            return;
-        };
-        let (node, Some(connection)) = (request.node, request.connection) else {
-            return;
-        };
-        if self.router(node).is_none() || self.has_output(request_id) {
-            return;
-        }
-
-        let exchange = self.in_flight(request_id).exchange.as_mut();
-        if exchange.is_some_and(|exchange| exchange.poll_stall() == Stall::Retry) {
-            self.increment_counter("request-left-stall");
-            self.close_connection(request_id, connection.worker, Failure::Broken);
         }
     }
 
@@ -192,34 +168,42 @@ impl World {
             return Some(Failure::Unreachable);
         }
 
-        if waited_us < micros(SILENCE_CHECK_DELAY) {
+        // Keep-alives are sent only while no request is waiting to be acknowledged.
+        if fault != Some(PathFault::Dropped) || !has_arrived {
+            let now_us = self.now_us;
+            self.in_flight(request_id)
+                .connection
+                .as_mut()?
+                .acknowledged_us = now_us;
+        } else if self.now_us >= connection.acknowledged_us + KEEPALIVE_TIMEOUT_US {
+            self.increment_counter("connection-dead");
+            return Some(Failure::Broken);
+        }
+        None
+    }
+
+    /// Pings the silent worker of an attempt without output, and hedges the attempt if the worker seems unreachable.
+    fn check_silence(&mut self, request_id: usize, connection: Connection) -> Option<()> {
+        let waited = Duration::from_micros(self.now_us - connection.opened_us);
+        if waited < SILENCE_CHECK_DELAY || self.has_output(request_id) {
             return None;
         }
-        let worker = router.worker(&self.worker_ids.get(connection.worker))?;
-        let patience = if self.has_output(request_id) {
-            Patience::UntilDead
-        } else {
-            self.in_flight(request_id)
-                .exchange
-                .as_ref()?
-                .patience(&worker)
-        };
 
-        let sent_at = router.clock().now() - Duration::from_micros(waited_us);
-        match router.probes().check_silence(&worker, sent_at, patience) {
-            Silence::Wait { .. } => None,
-            Silence::Ping => {
-                let gateway = self.slots[node].gateway.as_mut()?;
-                gateway
-                    .pings
-                    .push((worker, self.now_us + micros(PING_TIMEOUT)));
-                None
-            }
-            Silence::GiveUp => {
-                self.increment_counter("request-unanswered");
-                Some(Failure::Broken)
-            }
+        let node = self.in_flight(request_id).node;
+        let router = self.router(node)?;
+        let worker = router.worker(&self.worker_ids.get(connection.worker))?;
+        let sent_at = router.clock().now() - waited;
+        if router.probes().is_unreachable(&worker, sent_at) {
+            self.increment_counter("request-unanswered");
+            self.try_hedge(request_id);
         }
+
+        if router.probes().check_silence(&worker, sent_at) == Silence::Ping {
+            let timeout_us = self.now_us + micros(PING_TIMEOUT);
+            let gateway = self.slots[node].gateway.as_mut()?;
+            gateway.pings.push((worker, timeout_us));
+        }
+        Some(())
     }
 
     /// Reports the results of a gateway's pings to its router.
@@ -238,10 +222,8 @@ impl World {
 
             let result = match worker.and_then(|worker| self.path_fault(node, worker)) {
                 Some(PathFault::Dropped) if self.now_us < *timeout_us => return true,
-                Some(PathFault::Dropped) => Ping::Unanswered,
-                Some(PathFault::Reset) => Ping::Reset,
-                _ if self.connect(node, worker_entry).is_some() => Ping::Answered,
-                _ => Ping::Refused,
+                Some(PathFault::Dropped | PathFault::Reset) => Ping::Unanswered,
+                _ => Ping::Answered,
             };
             router.probes().record_ping(worker_entry, result);
             false

@@ -12,6 +12,7 @@ use covey_engine::{Engine, Event, ExternalStore, Job, Reject, RequestId, Stats};
 use covey_events::decode;
 use covey_mesh::input::MonoTime;
 use covey_router::Failure;
+use covey_router::engine::Report;
 use covey_router::workers::Drain;
 
 use super::super::caches::{self, LaneBlock};
@@ -52,6 +53,8 @@ pub(super) struct Server {
     slowdown_percent: i64,
     /// When the engine's current or most recent pause ends.
     pub(super) paused_until_us: u64,
+    /// The metrics that the engine keeps reporting, and until when.
+    pub(super) frozen_metrics: Option<(Report, u64)>,
     /// The final statistics of earlier engine processes.
     pub(super) past_stats: Vec<Stats>,
     /// `None` while no process runs.
@@ -106,6 +109,7 @@ impl Server {
         }
         self.step_us = None;
         self.paused_until_us = self.paused_until_us.min(now_us);
+        self.frozen_metrics = None;
         self.drained_us = None;
         self.states.clear();
     }
@@ -283,6 +287,11 @@ impl World {
                 Err(Failure::Status(400))
             }
             None if client.form == RequestForm::Failing => Err(Failure::Status(500)),
+            None if let RequestForm::FailingRepeats(status) = client.form
+                && (request.is_hedge() || request.broken_at.is_some()) =>
+            {
+                Err(Failure::Status(status))
+            }
             None => Ok(()),
         }
     }

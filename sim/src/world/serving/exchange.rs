@@ -13,10 +13,9 @@ use covey_crdt::id::{ModelName, WorkerId};
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::scope::Scope;
 use covey_prompt::{Api, Completion, Request, RequestKey, Tenant, Work};
-use covey_router::probes::Patience;
 use covey_router::workers::Worker;
 use covey_router::{
-    Decision, Dispatch, End, Failure, Lease, LimitReached, Rejection, Router, Stall,
+    Decision, Dispatch, End, Failure, Instant, Lease, LimitReached, Rejection, Router,
 };
 use parking_lot::Mutex;
 
@@ -32,7 +31,7 @@ pub(super) type Woken = Arc<Mutex<Vec<usize>>>;
 /// A request's state at its router. Dropping it simulates a client disconnect.
 pub(super) struct Exchange {
     /// A gateway that shuts down keeps ticking for as long as an exchange holds its router.
-    _router: Arc<Router>,
+    router: Arc<Router>,
     dispatch: Dispatch,
     lease: Option<Lease>,
     /// The prefill worker's lease, while a disaggregated prefill is running.
@@ -115,7 +114,7 @@ impl Exchange {
             is_woken: AtomicBool::new(false),
         };
         Ok(Self {
-            _router: Arc::clone(router),
+            router: Arc::clone(router),
             dispatch: router.dispatch(routed).with_permit(permit.map(Arc::new)),
             lease: None,
             waiter: Arc::new(waiter),
@@ -166,21 +165,47 @@ impl Exchange {
             .any(|lease| Arc::ptr_eq(lease.worker(), worker))
     }
 
-    /// Returns how long to wait for a silent worker that has not produced any output.
-    pub(super) fn patience(&self, worker: &Worker) -> Patience {
-        self.dispatch.patience(worker)
+    /// Asks the router for a hedge of the attempt that was sent at `sent_at`. The hedge gets the ID `request_id`.
+    pub(super) fn hedge(&mut self, request_id: usize, sent_at: Instant) -> Option<Self> {
+        let lease = self.prefill.as_ref().or(self.lease.as_ref())?;
+        let dispatch = self.dispatch.hedge(lease.worker(), sent_at)?;
+
+        let waiter = Waiter {
+            request_id,
+            woken: Arc::clone(&self.waiter.woken),
+            is_woken: AtomicBool::new(false),
+        };
+        Some(Self {
+            router: Arc::clone(&self.router),
+            dispatch,
+            lease: None,
+            prefill: None,
+            prefill_decision: None,
+            waiter: Arc::new(waiter),
+            is_first_attempt: false,
+            response: self.response.clone(),
+            ..*self
+        })
     }
 
-    /// Asks the router whether to retry an attempt without output, because its worker is stalled.
-    pub(super) fn poll_stall(&mut self) -> Stall {
-        let Some(lease) = self.prefill.as_ref().or(self.lease.as_ref()) else {
-            return Stall::Wait;
-        };
+    /// Lets the request's hedge lead.
+    pub(super) fn promote_hedge(&self) {
+        self.dispatch.branch().promote_hedge();
+    }
 
-        self.waiter.is_woken.store(false, Ordering::Relaxed);
-        let waker = Waker::from(Arc::clone(&self.waiter));
-        self.dispatch
-            .poll_stall(lease.worker(), true, &Context::from_waker(&waker))
+    /// Reports the failure of an attempt whose request goes on with its other one. `is_at_prefill` says that the worker
+    /// which would generate the response never got the request.
+    pub(super) fn lose_race(&mut self, failure: Failure, is_at_prefill: bool) {
+        let branch = self.dispatch.branch();
+        if branch.is_hedge() && !failure.may_have_started() {
+            branch.hedge_refused();
+        }
+
+        match self.lease.take() {
+            Some(mut lease) if is_at_prefill => lease.withdraw(),
+            Some(lease) => lease.finish(End::Failed(failure)),
+            None => {}
+        }
     }
 
     /// Polls the router for a worker, and keeps the lease if one is granted.
@@ -281,7 +306,6 @@ impl Exchange {
 
     /// Reports the first streamed token to the router.
     pub(super) fn first_token(&mut self) {
-        self.dispatch.cancel_queued_retry();
         if let Some(lease) = &mut self.lease {
             lease.responded(200);
             lease.first_token();

@@ -7,7 +7,7 @@
 //! | question | module |
 //! |---|---|
 //! | When do requests arrive? | `clients` |
-//! | How is a request handled? | `requests`, with the router calls in `exchange` |
+//! | How is a request handled? | `requests`, with the router calls in `exchange`; `hedging` |
 //! | How does a router learn about the mesh and the workers? | `routers`, `gateway`; `probes`, `prober`, `endpoints` |
 //! | What can go wrong between a gateway and a worker? | `connections` |
 //! | Who is in which zone, and how far apart are the zones? | `zones` |
@@ -23,6 +23,7 @@ mod endpoints;
 mod engines;
 mod exchange;
 mod gateway;
+mod hedging;
 mod instant_prober;
 mod locality;
 mod monitor;
@@ -77,7 +78,7 @@ pub(super) struct Service {
     memory_shortage: Option<MemoryShortage>,
     /// Each worker group's external KV store.
     external_stores: Vec<Option<ExternalStore>>,
-    /// Number of attempts that clients have sent.
+    /// The last request ID that was given to a client's attempt or to a hedge.
     sent: usize,
     /// In-flight attempts by request ID. Each client retry gets a new ID.
     in_flight: BTreeMap<usize, InFlight>,

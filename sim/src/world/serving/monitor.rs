@@ -125,7 +125,9 @@ impl World {
         let propagation_us = PROPAGATION_US + self.monitor().zone_delay_us;
         let is_known = |other: &&InFlight| {
             let is_announced = is_connected && other.arrived_us + propagation_us <= now_us;
-            other.sent.request.tenant == sent.request.tenant && (other.node == node || is_announced)
+            other.sent.request.tenant == sent.request.tenant
+                && (other.node == node || is_announced)
+                && !other.is_hedge()
         };
         let in_flight = self.serving().in_flight.values().filter(is_known).count();
 

@@ -3,6 +3,8 @@
 //! Gateways share the probing work: a worker's *owners* probe it on behalf of the whole mesh. `node` and `worker` are
 //! simulator indexes, while `worker_entry` is the router's record of a worker.
 
+use std::ops::Range;
+
 use covey_mesh::input::{UNTRACKED, counted_restarts};
 use covey_router::engine::{Hits, Report, Requests, is_understated};
 use covey_router::probes::{Action, EngineProcess, Probe, ProbeRequest, Reply};
@@ -273,8 +275,28 @@ impl World {
         (!is_understated(reported_tokens, context_tokens)).then_some(reported_tokens)
     }
 
+    /// Makes the given workers repeat their current metrics for `for_ms`, although their engines go on computing.
+    pub(in crate::world) fn freeze_metrics(&mut self, workers: Range<usize>, for_ms: u64) {
+        if self.service.is_none() {
+            return;
+        }
+
+        let until_us = self.fault_end_us(for_ms);
+        for worker in workers {
+            let frozen = self.metrics_of(worker).map(|report| (report, until_us));
+            self.service().servers[worker].frozen_metrics = frozen;
+        }
+        self.increment_counter("metrics-frozen");
+    }
+
     /// Returns a worker's current metrics, or `None` if its engine is not running.
     fn metrics_of(&self, worker: usize) -> Option<Report> {
+        if let Some((report, until_us)) = &self.serving().servers[worker].frozen_metrics
+            && self.now_us < *until_us
+        {
+            return Some(report.clone());
+        }
+
         let boot_id = self
             .worker_ids
             .boot_id(worker, self.engines[worker].boot_id());

@@ -63,7 +63,7 @@ impl World {
             .in_flight
             .values()
             .filter(|other| other.node == request.node)
-            .filter(|other| other.is_waiting() || other.has_queued_retry())
+            .filter(|other| other.is_waiting())
             .count();
         let healthy_workers = (0..self.plan.workers)
             .filter(|worker| self.is_healthy_for(request, *worker))

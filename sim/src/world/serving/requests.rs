@@ -19,6 +19,7 @@ use super::super::{Process, World};
 use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
+use super::hedging::Race;
 use crate::compare::{Candidate, Method};
 use crate::scenario::{PathFault, WorkerRole};
 
@@ -53,9 +54,35 @@ pub(super) struct InFlight {
     pub(super) broken_at: Option<usize>,
     /// The request's state at its router. `None` when a baseline does the routing.
     pub(super) exchange: Option<Exchange>,
+    /// Set while the request has two attempts.
+    pub(super) race: Option<Race>,
 }
 
 impl InFlight {
+    pub(super) const fn new(
+        sent: Sent,
+        node: usize,
+        job: Job,
+        arrived_us: u64,
+        exchange: Option<Exchange>,
+    ) -> Self {
+        Self {
+            sent,
+            node,
+            job,
+            arrived_us,
+            granted_us: arrived_us,
+            worker: None,
+            connection: None,
+            replies_in_transit: VecDeque::new(),
+            stage: Stage::PrefillAndDecode,
+            tried: Vec::new(),
+            broken_at: None,
+            exchange,
+            race: None,
+        }
+    }
+
     /// Returns the work that an engine does in one stage of the request.
     pub(super) fn job_for(&self, stage: Stage) -> Job {
         let job = self.job.clone();
@@ -71,11 +98,9 @@ impl InFlight {
         self.exchange.as_ref().is_some_and(Exchange::is_waiting)
     }
 
-    /// Returns whether the request is still at a stalled worker, while its retry is queued.
-    pub(super) fn has_queued_retry(&self) -> bool {
-        self.exchange
-            .as_ref()
-            .is_some_and(|exchange| exchange.is_queued() && !exchange.is_waiting())
+    /// Returns whether this is a hedge whose original attempt is still running.
+    pub(super) const fn is_hedge(&self) -> bool {
+        matches!(self.race, Some(Race::Hedge { .. }))
     }
 
     /// Returns whether the request is waiting for the scheduler, and has never had a worker.
@@ -100,6 +125,8 @@ pub(super) struct Connection {
     pub(super) arrives_us: Option<u64>,
     /// Whether the connection needs a handshake, which can time out. A request on a pooled connection just hangs.
     pub(super) is_new: bool,
+    /// When the connection's packets last got through.
+    pub(super) acknowledged_us: u64,
 }
 
 /// The part of a request that is being computed.
@@ -267,20 +294,7 @@ impl World {
             self.monitor_accepted(node, &sent);
         }
 
-        let in_flight = InFlight {
-            exchange,
-            job,
-            sent,
-            node,
-            arrived_us: now_us,
-            granted_us: now_us,
-            worker: None,
-            connection: None,
-            replies_in_transit: VecDeque::new(),
-            stage: Stage::PrefillAndDecode,
-            tried: Vec::new(),
-            broken_at: None,
-        };
+        let in_flight = InFlight::new(sent, node, job, now_us, exchange);
         self.service().in_flight.insert(request_id, in_flight);
         if is_rate_limited {
             self.increment_counter("request-rate-limited");
@@ -318,8 +332,9 @@ impl World {
     /// Returns whether the client has received streamed output, after which the request cannot be retried.
     pub(super) fn has_output(&mut self, request_id: usize) -> bool {
         let service = self.service();
-        let sent = &service.in_flight[&request_id].sent;
-        sent.is_stream && service.clients.served[sent.served].first_token_us.is_some()
+        let request = &service.in_flight[&request_id];
+        let served = &service.clients.served[request.sent.served];
+        request.sent.is_stream && served.first_token_us.is_some()
     }
 
     /// Polls the waiting requests that their routers woke, until none are left.
@@ -337,7 +352,7 @@ impl World {
 
     /// Selects a worker and sends the request to it. Repeats after a failure, until a worker accepts the request, the
     /// request has to wait, or it is rejected.
-    fn route(&mut self, request_id: usize) {
+    pub(super) fn route(&mut self, request_id: usize) {
         loop {
             let Some(node) = self
                 .service()
@@ -350,8 +365,7 @@ impl World {
             let published = self.published(node);
 
             let worker = match self.in_flight(request_id).exchange.as_mut() {
-                // A request that has a worker is woken if its retry is queued because of a stall.
-                Some(exchange) if !exchange.is_waiting() => return self.poll_stall(request_id),
+                Some(exchange) if !exchange.is_waiting() => return,
                 Some(exchange) => match exchange.select() {
                     Poll::Pending => {
                         self.increment_counter("request-waited");
@@ -388,6 +402,10 @@ impl World {
             let Err(failure) = sent else {
                 return self.flush_router(node);
             };
+
+            if self.lose_race(request_id, failure) {
+                return;
+            }
 
             let should_retry = self.may_retry(request_id, failure);
             self.audit_rejected(request_id, node, published);
@@ -519,6 +537,7 @@ impl World {
             worker,
             opened_us: self.now_us,
             arrives_us: (delay_us > 0 || is_dropped).then_some(self.now_us + delay_us),
+            acknowledged_us: self.now_us,
             is_new: is_dropped && self.service().delays.chance(0.3),
         };
 
@@ -546,15 +565,12 @@ impl World {
         request.stage = stage;
         let client = service.clients.plan(&request.sent);
         let is_remote = service.zones.is_abroad(client, node, worker);
-        let served = &mut service.clients.served[request.sent.served];
-        served.worker = Some(worker);
-        served.is_remote = is_remote;
-        served.first_token_us = None;
         if let Some(baseline) = &mut service.baseline {
             baseline.record_start(worker, &request.sent.request);
         }
 
         // Record where else the prompt was cached, as ground truth for cache miss attribution.
+        let mut origin = None;
         if let Some(origins) = &service.origins
             && stage != Stage::Decode
         {
@@ -567,12 +583,18 @@ impl World {
                 .filter_map(|(_, server)| Some(server.engine.as_ref()?.hit(&request.job).tokens()))
                 .max();
             let is_drained = |worker: usize| service.servers[worker].drained_us.is_some();
-            served.origin = origins.lookup(
+            origin = Some(origins.lookup(
                 &request.sent.request,
                 best_hit_tokens.unwrap_or(0),
                 is_drained,
-            );
+            ));
         }
+
+        let served = service.served_mut(request_id);
+        served.worker = Some(worker);
+        served.is_remote = is_remote;
+        served.first_token_us = None;
+        served.origin = origin.unwrap_or(served.origin);
 
         self.audit_sent(request_id, node, worker);
         Ok(())
@@ -592,12 +614,9 @@ impl World {
     /// Records a request's cache hit. The decode stage is ignored, because transferred tokens are not cache hits.
     pub(super) fn record_cached(&mut self, request_id: usize, cached_tokens: u32) {
         let service = self.service();
-        if let Some(request) = service
-            .in_flight
-            .get(&request_id)
-            .filter(|request| request.stage != Stage::Decode)
-        {
-            service.clients.served[request.sent.served].cached_tokens = cached_tokens;
+        let request = service.in_flight.get(&request_id);
+        if request.is_some_and(|request| request.stage != Stage::Decode) {
+            service.served_mut(request_id).cached_tokens = cached_tokens;
         }
     }
 
@@ -622,6 +641,7 @@ impl World {
         if self.must_postpone_reply(request_id) {
             return self.service().postponed.push((request_id, reply));
         }
+        self.win_race_on_output(request_id, reply);
 
         let service = self
             .service
@@ -636,7 +656,10 @@ impl World {
             request.connection = None;
         }
 
-        let served = &mut service.clients.served[request.sent.served];
+        let served = match &mut request.race {
+            Some(Race::Hedge { served, .. }) => served,
+            Some(Race::Original { .. }) | None => &mut service.clients.served[request.sent.served],
+        };
         if matches!(reply, Reply::FirstToken)
             && let Some(origins) = &mut service.origins
             && let Some(worker) = served.worker
@@ -683,7 +706,10 @@ impl World {
                 if let Some(failure) = self.fail_prefill_abroad(request_id, failure) {
                     self.retry_or_end(request_id, prefill, failure);
                 } else if !self.fail_prefill(request_id, failure) {
-                    self.end_request(request_id, AttemptOutcome::Broken(Process::Worker(prefill)));
+                    if !self.lose_race(request_id, failure) {
+                        let outcome = AttemptOutcome::Broken(Process::Worker(prefill));
+                        self.end_request(request_id, outcome);
+                    }
                 } else if let Err(failure) = self.start_attempt(request_id, decode) {
                     self.retry_or_end(request_id, decode, failure);
                 }
@@ -729,6 +755,10 @@ impl World {
 
     /// Handles a worker failure by failing over if possible, or else by failing the request.
     fn retry_or_end(&mut self, request_id: usize, worker: usize, failure: Failure) {
+        if self.lose_race(request_id, failure) {
+            return;
+        }
+
         if !self.has_output(request_id) && self.may_retry(request_id, failure) {
             self.increment_counter("request-repeated");
             self.route(request_id);
@@ -791,6 +821,11 @@ impl World {
     /// Ends an attempt: cancels any remaining engine work, records the result, notifies the router, and schedules the
     /// client's retry or next turn.
     fn end_request(&mut self, request_id: usize, outcome: AttemptOutcome) {
+        let request = self.serving().in_flight.get(&request_id);
+        if let Some(Race::Original { hedge_id }) = request.and_then(|request| request.race) {
+            self.discard(hedge_id);
+        }
+
         self.count_request(request_id, outcome);
         if let Some(worker) = self.detach_from_worker(request_id) {
             self.cancel_job(request_id, worker);
@@ -863,7 +898,8 @@ impl World {
             .service
             .iter()
             .flat_map(|service| service.in_flight.values());
-        all.filter(|request| request.node == node).count()
+        all.filter(|request| request.node == node && !request.is_hedge())
+            .count()
     }
 
     /// Breaks the connections to an engine that has stopped.
@@ -879,7 +915,8 @@ impl World {
     /// Destroys a gateway's router. Its remaining requests fail and are cancelled on their engines.
     pub(in crate::world) fn kill_router(&mut self, node: usize) {
         self.slots[node].gateway = None;
-        for request_id in self.requests_where(|request| request.node == node) {
+        for request_id in self.requests_where(|request| request.node == node && !request.is_hedge())
+        {
             self.end_request(request_id, AttemptOutcome::Broken(Process::Gateway(node)));
         }
         if let Some(baseline) = self

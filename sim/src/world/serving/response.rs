@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::super::Served;
 
 /// What a worker generates.
+#[derive(Clone)]
 pub(super) enum Response {
     Text(Vec<u8>),
     /// The content of an assistant message, in ASCII.

@@ -151,7 +151,7 @@ impl World {
             self.check_scheduling();
         }
         self.poll_connections();
-        self.poll_stalls();
+        self.poll_hedges();
 
         // Retry the replies that were held for suspended gateways or lost in the network.
         for (request_id, reply) in std::mem::take(&mut self.service().postponed) {

@@ -36,8 +36,15 @@ pub(super) fn plan(seed: u64) -> Plan {
         ..EnginePlan::default()
     };
 
+    let mut traffic = workloads(&mut random, workers * slots);
+    let mut guesses = Random::new(seed, "wrong guesses");
+    if guesses.chance(0.5) {
+        traffic[0].client.form =
+            RequestForm::FailingRepeats([400, 429, 500, 503][guesses.index(4)]);
+    }
+
     let serving = Serving {
-        workload: Source::Traffic(workloads(&mut random, workers * slots)),
+        workload: Source::Traffic(traffic),
         from_ms: START_MS,
         engine,
         groups: Vec::new(),
@@ -59,7 +66,7 @@ pub(super) fn plan(seed: u64) -> Plan {
         router_seed: 0,
     };
 
-    Plan {
+    let mut plan = Plan {
         seed,
         nodes: [1, 1, 1, 1, 2, 3][random.index(6)],
         workers,
@@ -68,7 +75,12 @@ pub(super) fn plan(seed: u64) -> Plan {
         events: faults(&mut random, workers, slots),
         serving: Some(serving),
         ..Plan::default()
+    };
+    if guesses.chance(0.4) {
+        plan.events.push(frozen_metrics(&mut guesses, workers));
+        plan.events.sort_by_key(|event| event.at_ms);
     }
+    plan
 }
 
 /// Lowers a plan's queue timeout and queue size so far that bursts and pauses can reach them.
@@ -198,6 +210,18 @@ fn pause(random: &mut Random, workers: usize) -> Event {
     Event {
         at_ms: fault_start_ms(random),
         fault,
+    }
+}
+
+fn frozen_metrics(random: &mut Random, workers: usize) -> Event {
+    let worker = random.index(workers);
+    Event {
+        at_ms: fault_start_ms(random),
+        fault: Fault::MetricsFrozen {
+            worker,
+            count: 1 + random.index(workers - worker),
+            for_ms: random.between(FAULT_MS_MAX / 2, FAULT_MS_MAX),
+        },
     }
 }
 

@@ -2,8 +2,8 @@
 //! settings and one tenant, it must not even hold them back, except for stated slots.
 //!
 //! Each seed runs the same requests and worker faults through Covey and through the *control*, which is least
-//! connections without queues, retries or circuit breakers. Final failures are compared only in total, because chance
-//! decides which requests are on an engine when it crashes.
+//! connections without queues, retries or circuit breakers. If no engine crashes, the two are compared request by
+//! request. Otherwise, only the totals count, because chance decides which requests are on an engine when it crashes.
 
 mod draw;
 
@@ -17,11 +17,14 @@ use covey_simulator::workload::RequestForm;
 use covey_simulator::world::{Checks, RunOptions, World};
 
 /// The coverage counters that show that the seeds have exercised queues and every kind of fault.
-const REQUIRED_COUNTERS: [&str; 6] = [
+const REQUIRED_COUNTERS: [&str; 9] = [
     "request-waited",
     WAITS_FOR_A_GUESS,
     "request-repeated",
     "workers-paused",
+    "metrics-frozen",
+    "hedge-won",
+    "hedge-failed",
     "worker-killed",
     "worker-out-of-memory",
 ];
@@ -57,6 +60,10 @@ impl Report {
             may_wait_for_a_guess(&plan) || !counters.contains_key(WAITS_FOR_A_GUESS),
             "seed {seed}: with default settings, a request should wait only for stated slots or a healthy worker"
         );
+
+        if !counters.contains_key("worker-killed") {
+            assert_no_request_is_lost(&covey, &control);
+        }
 
         self.covey.add(&covey);
         self.control.add(&control);
@@ -187,6 +194,19 @@ pub(crate) fn check_seeds(seeds: Range<u64>) {
         "Covey's clients have seen more final failures than the control's"
     );
     report.assert_coverage();
+}
+
+/// Checks that Covey serves each request that the control serves, unless its client gives up first.
+fn assert_no_request_is_lost(covey: &World, control: &World) {
+    let workloads = covey.plan().traffic();
+    for (request, twin) in covey.served().iter().zip(control.served()) {
+        let is_patient = workloads[request.workload].client.timeout_ms.is_none();
+        assert!(
+            !is_patient || twin.completed_us.is_none() || request.completed_us.is_some(),
+            "seed {}: only the control has served {request:?}",
+            covey.plan().seed
+        );
+    }
 }
 
 /// Runs a plan until its requests have ended. The mesh's invariants are left to the swarm, because checking them is slow.

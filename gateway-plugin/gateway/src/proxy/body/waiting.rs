@@ -9,7 +9,6 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -104,9 +103,7 @@ impl Waiting {
 
         let frame = match &mut state.stage {
             // The client's own timeout should be allowed to end the request. The pending request wakes this task.
-            Stage::Waiting(_, in_flight) if in_flight.is_stuck.load(Ordering::Relaxed) => {
-                Poll::Pending
-            }
+            Stage::Waiting(_, in_flight) if in_flight.is_stuck() => Poll::Pending,
             Stage::Waiting(..) => {
                 let keep_alive = |_| Some(Ok(Frame::data(state.keep_alive.bytes())));
                 state.ticks.poll_tick(cx).map(keep_alive)

@@ -87,6 +87,7 @@ impl RequestRow {
             (None, End::Completed) => None,
             (None, End::Empty) => Some("empty response"),
             (None, End::Truncated) => Some("truncated stream"),
+            (None, End::Aborted) if attempt.is_cancelled() => None,
             (None, End::Aborted) => Some("the client disconnected"),
             (None, End::Failed(_)) => Some("from the worker"),
         });
@@ -97,7 +98,7 @@ impl RequestRow {
             model: Some(ModelCard::base(&decision.model).id()),
             tenant: attempt.tenant.as_deref().map(str::to_owned),
             worker: Some(decision.chosen.worker.to_string()),
-            ending: result.map(|result| result.state().to_owned()),
+            ending: attempt.ending().map(str::to_owned),
             status: response.status,
             error: error.map(str::to_owned),
             prompt_tokens: response

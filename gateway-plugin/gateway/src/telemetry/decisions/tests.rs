@@ -75,6 +75,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
         RequestIds::new(1).for_request(&client),
         None,
         Arc::new(decision),
+        None,
     ));
     ring.store(&attempt);
     attempt

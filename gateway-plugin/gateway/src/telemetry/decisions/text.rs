@@ -314,6 +314,7 @@ fn response_text(response: &ResponseView) -> String {
         "waiting" => "not started".to_owned(),
         "responding" => "in progress".to_owned(),
         "aborted" => "the client disconnected".to_owned(),
+        "cancelled" => "cancelled, because the request's other attempt ended first".to_owned(),
         "empty" => "completed without any output".to_owned(),
         "truncated" => "ended without its final event".to_owned(),
         "unread" => "completed, but compressed, so its token counts are unknown".to_owned(),

@@ -289,8 +289,8 @@ pub(super) fn response(attempt: &Attempt) -> ResponseView {
     let result = attempt.result.get();
     let usage = result.and_then(|result| result.usage);
 
-    let state = match result {
-        Some(result) => result.state(),
+    let state = match attempt.ending() {
+        Some(ending) => ending,
         None if first_token.is_some() => "responding",
         None => "waiting",
     };

@@ -211,6 +211,11 @@ fn progress_changes_only_with_series_that_show_computation() {
         None,
         "it grows at the end of requests"
     );
+    assert_eq!(
+        progress("llamacpp:n_decode_total 9\n", None),
+        None,
+        "it grows at the end of a batch"
+    );
     assert!(progress("sglang:realtime_tokens_total{mode=\"decode\"} 9\n", None).is_some());
 }
 

@@ -15,7 +15,7 @@ mod results;
 mod schedule;
 
 pub(crate) use self::liveness::SilentRequest;
-pub use self::liveness::{PING_PATH, PING_TIMEOUT, Patience, Ping, SILENCE_CHECK_DELAY, Silence};
+pub use self::liveness::{PING_PATH, PING_TIMEOUT, Ping, SILENCE_CHECK_DELAY, Silence};
 pub use self::probe::{Probe, ProbeFailures};
 pub use self::read_error::BODY_BYTES_MAX;
 pub(crate) use self::read_error::ReadError;

@@ -6,6 +6,8 @@
 //!                              └──────────── retry ◀──────────┘
 //! ```
 
+mod hedge;
+
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -16,11 +18,12 @@ use covey_crdt::id::WorkerId;
 use covey_prompt::{Request, Tenant, Work};
 use tracing::{Span, debug, debug_span};
 
+use super::branch::Branch;
 use super::demands::Demand;
 use super::dispatcher::Dispatcher;
 use super::lease::{Lease, Unsent};
 use super::prefill::PrefillPlan;
-use super::retry::{NoRetry, Refusal, Retries, Stall, Suspect};
+use super::retry::{NoRetry, Refusal, Retries, Suspect};
 use super::waiting_room::Seat;
 use crate::clock::Instant;
 use crate::config::Role;
@@ -28,12 +31,12 @@ use crate::end::{End, Failure};
 use crate::engine::ANY_MODEL;
 use crate::rejection::Rejection;
 use crate::scheduler::{
-    Arrival, Grant, Limits, OUTAGE_GRACE, QueueHandle, QueuePlace, QueueStatus, SharedScheduler,
+    Arrival, Limits, OUTAGE_GRACE, QueueHandle, QueuePlace, QueueStatus, SharedScheduler,
     Submission, Verdict,
 };
 use crate::scoring::{Attempt, Candidates, Decision, Moment, Wait, in_grace};
 use crate::tenants::{Limit, Permit};
-use crate::workers::probing::{Patience, Probe};
+use crate::workers::probing::Probe;
 use crate::workers::{
     FleetSnapshot, Model, ModelCard, Pool, Sample, Scope, Tolerance, Worker, WorkerNo,
 };
@@ -69,8 +72,9 @@ pub struct Dispatch {
     current: Option<Arc<Worker>>,
     first_attempt_at: Option<Instant>,
     retries: Retries,
-    /// The retry of an attempt at a stalled worker, until the driver has cancelled that attempt and asks for it.
-    replacement: Unsent,
+    branch: Branch,
+    /// A hedge's first lease, until the driver asks for it.
+    reserved: Unsent,
     /// Set while the request is retried only to check a client error.
     cross_check_deadline: Option<Instant>,
     prefill: PrefillPlan,
@@ -108,7 +112,8 @@ impl Dispatch {
             current: None,
             first_attempt_at: None,
             retries: Retries::default(),
-            replacement: Unsent::default(),
+            branch: Branch::default(),
+            reserved: Unsent::default(),
             cross_check_deadline: None,
             prefill: PrefillPlan::default(),
             permit: None,
@@ -175,7 +180,7 @@ impl Dispatch {
 
     /// Takes one step towards the next attempt. Returns `Ok(None)` if another step has to follow.
     fn advance(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Lease>, Rejection>> {
-        if let Some(lease) = self.replacement.take() {
+        if let Some(lease) = self.reserved.take() {
             return Poll::Ready(Ok(Some(lease)));
         }
 
@@ -216,12 +221,7 @@ impl Dispatch {
     /// should be sent again, with another [`Self::lease`].
     pub fn retry(&mut self, mut lease: Lease, failure: Failure) -> bool {
         lease.conclude(End::Failed(failure));
-        if self.replacement.is_some() {
-            lease.defer_blame();
-            return true;
-        }
 
-        self.cancel_queued_retry();
         let worker = lease.worker();
         let mut plan = self.plan_retry(failure);
         if plan.is_ok() && self.prefers_response(worker, failure) {
@@ -402,7 +402,10 @@ impl Dispatch {
     fn count_failure(&mut self, failure: Failure) -> Result<(), NoRetry> {
         if failure.may_have_started() {
             let may_repeat = self.retries.after_start(&self.request);
-            if !may_repeat || !self.dispatcher.config.load().retry_started {
+            if !may_repeat
+                || self.branch.may_have_run_twice()
+                || !self.dispatcher.config.load().retry_started
+            {
                 return Err(NoRetry::MayHaveStarted);
             }
         }
@@ -412,200 +415,6 @@ impl Dispatch {
             let pool = self.pool.as_ref().ok_or(NoRetry::BudgetExhausted)?;
             withdraw_retry(&self.dispatcher, pool, &self.request)?;
         }
-        Ok(())
-    }
-
-    /// Returns how long an attempt without output should wait if its `worker` goes silent. It gives up early only if
-    /// the request may be repeated, and another engine could serve it.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn patience(&self, worker: &Worker) -> Patience {
-        let fleet = self.dispatcher.fleet.snapshot();
-        let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
-            return Patience::UntilDead;
-        };
-
-        if self.may_repeat_started() && self.has_other_engine(worker, &fleet, model) {
-            Patience::UntilUnreachable
-        } else {
-            Patience::UntilDead
-        }
-    }
-
-    /// Returns whether the request could be sent again if its current attempt broke.
-    fn may_repeat_started(&self) -> bool {
-        self.dispatcher.config.load().retry_started
-            && self.retries.may_repeat_started(&self.request)
-    }
-
-    /// Prepares a retry if the attempt's `worker` is stalled and another engine is healthy. Call this regularly until
-    /// the attempt has output, and whenever `cx` is woken. `is_replayable` says whether the driver still has the body.
-    ///
-    /// The attempt keeps running while its retry is queued, so a wrong guess fails no request (I20).
-    #[doc(hidden)]
-    pub fn poll_stall(&mut self, worker: &Worker, is_replayable: bool, cx: &Context<'_>) -> Stall {
-        let Some(excluded) = self.exclusions_for_stall(worker) else {
-            self.cancel_queued_retry();
-            return Stall::Wait;
-        };
-        if !is_replayable || !self.may_repeat_started() || !self.retries.has_attempts_left() {
-            self.cancel_queued_retry();
-            return Stall::NoRetry;
-        }
-
-        let stall = if worker.role() == Role::Prefill {
-            self.replace_prefill(&excluded)
-        } else {
-            self.poll_replacement(excluded, cx)
-        };
-        if stall == Stall::Retry {
-            debug!(parent: &self.span, worker = %worker.id(), "worker is stalled, and the attempt is retried");
-        }
-        stall
-    }
-
-    /// Takes the retry that [`Self::poll_stall`] may have queued out of the queue. A driver that keeps the dispatch
-    /// after the attempt's first output must call this.
-    #[doc(hidden)]
-    pub fn cancel_queued_retry(&mut self) {
-        self.stage = Stage::Ready;
-    }
-
-    /// Returns the workers that must not take the request over from `worker`, or `None` if the request should stay.
-    fn exclusions_for_stall(&self, worker: &Worker) -> Option<Vec<WorkerNo>> {
-        // The HTTP server of a stalled engine still answers the requests that do not run the model.
-        let runs_model = matches!(self.request.work, Work::Generation | Work::Computation);
-        if !worker.health().is_stalled() || !runs_model {
-            return None;
-        }
-
-        // An engine's metrics can stand still until a long prefill ends.
-        let prompt_tokens = self.request.expected_prompt_tokens();
-        if worker.health().stalled_for() < worker.prefill_rate().time_max_for(prompt_tokens) {
-            return None;
-        }
-
-        let fleet = self.dispatcher.fleet.snapshot();
-        let model = fleet.models().find(self.model_name().as_deref())?;
-        let next = self.attempt_after(worker);
-
-        // If a whole pool pauses, its workers do not reach the stall timeout together. Those that are on their way
-        // there, or whose requests have left, are no better than this one.
-        let without_progress = fleet
-            .resolve(model.workers())
-            .filter(|other| other.health().lacks_progress());
-        let mut excluded = next.tried.to_vec();
-        excluded.extend(without_progress.map(|other| other.no()));
-        excluded.extend(
-            fleet
-                .workers_at_url(&worker.spec().url)
-                .map(|rank| rank.no()),
-        );
-
-        let attempt = Attempt {
-            zone: match worker.role() {
-                Role::Prefill => self.current.as_ref()?.zone_id(),
-                Role::Both | Role::Decode | Role::Encode => next.zone,
-            },
-            tried: &excluded,
-            ..next
-        };
-        self.has_healthy(&fleet, model, &attempt)
-            .then_some(excluded)
-    }
-
-    /// Submits the retry of a stalled attempt to the scheduler, or collects its verdict.
-    fn poll_replacement(&mut self, excluded: Vec<WorkerNo>, cx: &Context<'_>) -> Stall {
-        if !self.is_queued() {
-            let fleet = self.dispatcher.fleet.snapshot();
-            let Some(model) = fleet.models().find(self.model_name().as_deref()) else {
-                return Stall::Wait;
-            };
-
-            let is_stalled_abroad = self
-                .current
-                .as_ref()
-                .is_some_and(|stalled| stalled.is_remote());
-            let submission = Submission {
-                tried: excluded,
-                has_failed_abroad: is_stalled_abroad || self.has_failed_abroad(),
-                ..self.submission(false, self.dispatcher.clock.now())
-            };
-            let scheduler = self.dispatcher.schedulers.get(model.pool());
-            match scheduler.handle(|scheduler, context| scheduler.on_arrival(context, submission)) {
-                Arrival::Decided(verdict) => return self.on_replacement(verdict, scheduler),
-                Arrival::Queued(id) => {
-                    let handle = QueueHandle::new(&scheduler, id);
-                    self.stage = Stage::Queued { handle, scheduler };
-                }
-            }
-        }
-
-        if let Stage::Queued { handle, scheduler } = &mut self.stage
-            && let QueueStatus::Decided(verdict, place) = handle.poll(cx.waker())
-        {
-            let scheduler = scheduler.clone();
-            self.stage = Stage::Ready;
-            self.place = place;
-            return self.on_replacement(verdict, scheduler);
-        }
-        Stall::Wait
-    }
-
-    /// Handles the verdict on the retry of a stalled attempt. Unless the retry starts, the next poll submits it again.
-    fn on_replacement(&mut self, verdict: Verdict, scheduler: SharedScheduler) -> Stall {
-        let grant = match verdict {
-            Verdict::Granted(grant) => grant,
-            Verdict::Rejected(_) => return Stall::NoRetry,
-            Verdict::Returned => return Stall::Wait,
-        };
-        if let Err(stall) = self.count_stall(&grant.worker, &grant.pool) {
-            Lease::new(&self.dispatcher, &self.request, scheduler, grant).withdraw();
-            return stall;
-        }
-
-        if let Some(stalled) = self.current.take() {
-            self.retries
-                .exclude_engine(&stalled, &self.dispatcher.fleet.snapshot());
-            let suspect = self.suspect(stalled, Failure::Broken);
-            self.retries.suspect(suspect);
-        }
-        self.replacement = Unsent::new(Some(self.start_attempt(grant, scheduler)));
-        Stall::Retry
-    }
-
-    /// Reserves another prefill worker in place of a stalled one. Prefills never queue, so if all are full, the next
-    /// poll tries again.
-    fn replace_prefill(&mut self, excluded: &[WorkerNo]) -> Stall {
-        let (Some(decode), Some(pool)) = (&self.current, self.pool.clone()) else {
-            return Stall::Wait;
-        };
-        let attempt = Attempt {
-            zone: decode.zone_id(),
-            tried: excluded,
-            ..self.prefill_attempt()
-        };
-        let Ok(mut lease) = self.start_now(&attempt) else {
-            return Stall::Wait;
-        };
-
-        if let Err(stall) = self.count_stall(lease.worker(), &pool) {
-            lease.withdraw();
-            return stall;
-        }
-        self.replacement = Unsent::new(Some(lease));
-        Stall::Retry
-    }
-
-    /// Counts a stalled attempt as broken, so that `successor` can take over. The error says what to do instead.
-    fn count_stall(&mut self, successor: &Worker, pool: &Pool) -> Result<(), Stall> {
-        // The scheduler falls back to unhealthy workers if the healthy ones have gone since the submission.
-        if successor.health().is_down() || successor.health().lacks_progress() {
-            return Err(Stall::Wait);
-        }
-        withdraw_retry(&self.dispatcher, pool, &self.request).map_err(|_| Stall::NoRetry)?;
-
-        self.retries.after_start(&self.request);
         Ok(())
     }
 
@@ -635,8 +444,6 @@ impl Dispatch {
     /// # Errors
     /// [`Rejection`] if the decode worker needs a prefill worker, and there is none.
     pub fn prefill(&mut self, decode: &mut Lease) -> Result<Option<Lease>, Rejection> {
-        // If the replacement is not used, dropping it withdraws it.
-        let mut replacement = std::mem::take(&mut self.replacement);
         if decode.decision().role != Role::Decode
             || !self
                 .prefill
@@ -646,7 +453,7 @@ impl Dispatch {
         }
 
         let is_required = self.requires_prefill(decode);
-        let started = match replacement.take().or_else(|| decode.prefill.take()) {
+        let started = match decode.prefill.take() {
             Some(lease) => Ok(lease),
             None => {
                 let attempt = Attempt {
@@ -656,7 +463,7 @@ impl Dispatch {
                 self.start_now(&attempt)
             }
         };
-        let lease = match started {
+        let mut lease = match started {
             Ok(lease) if is_required || !lease.worker().health().is_down() => lease,
             Err(rejection) if is_required => return Err(rejection),
             Ok(mut unused) => {
@@ -667,6 +474,7 @@ impl Dispatch {
             Err(_) => return Ok(None),
         };
 
+        lease.branch = Some(self.branch.clone());
         self.prefill.start(lease.worker().no());
         decode.unqueue();
         Ok(Some(lease))
@@ -677,7 +485,7 @@ impl Dispatch {
     #[must_use]
     pub fn prefill_failure_abroad(&self, failure: Failure) -> Option<Failure> {
         let is_abroad = self.current.as_ref()?.is_remote();
-        (is_abroad && !self.replacement.is_some()).then_some(Failure::Transfer {
+        is_abroad.then_some(Failure::Transfer {
             is_prefill_at_fault: true,
             may_have_started: failure.may_have_started(),
         })
@@ -687,9 +495,6 @@ impl Dispatch {
     /// whether the request can continue, with another prefill worker or without one.
     pub fn prefill_failed(&mut self, failure: Failure) -> bool {
         self.prefill.exclude_current();
-        if self.replacement.is_some() {
-            return true;
-        }
 
         let outcome = self.count_failure(failure);
         debug!(parent: &self.span, ?failure, continues = outcome.is_ok(), "prefill failed");
@@ -777,15 +582,6 @@ impl Dispatch {
             role: Role::Prefill,
             tried: self.prefill.failed(),
             ..self.current_attempt()
-        }
-    }
-
-    /// Returns the requirements for the attempt that would follow a failure of `worker`.
-    fn attempt_after(&self, worker: &Worker) -> Attempt<'_> {
-        if worker.role() == Role::Prefill {
-            self.prefill_attempt()
-        } else {
-            self.retries.next()
         }
     }
 
@@ -924,19 +720,22 @@ impl Dispatch {
                 return Ok(None);
             }
         };
-        Ok(Some(self.start_attempt(grant, scheduler)))
+
+        let lease = Lease::new(&self.dispatcher, &self.request, scheduler, grant);
+        Ok(Some(self.adopt(lease)))
     }
 
-    fn start_attempt(&mut self, grant: Grant, scheduler: SharedScheduler) -> Lease {
-        self.waited = grant.decision.waited;
-        self.waited_for = grant.decision.waited_for;
-        self.current = Some(Arc::clone(&grant.worker));
+    /// Makes a new lease the request's current attempt.
+    fn adopt(&mut self, mut lease: Lease) -> Lease {
+        self.waited = lease.decision().waited;
+        self.waited_for = lease.decision().waited_for;
+        self.current = Some(Arc::clone(lease.worker()));
         self.first_attempt_at
             .get_or_insert_with(|| self.dispatcher.clock.now());
         self.retries.count_attempt();
 
-        let mut lease = Lease::new(&self.dispatcher, &self.request, scheduler, grant);
         lease.permit.clone_from(&self.permit);
+        lease.branch = Some(self.branch.clone());
         lease.follows(self.retries.suspects());
         lease
     }
@@ -1149,7 +948,7 @@ impl Dispatch {
     /// Returns whether an engine other than this worker's could take the request.
     fn has_other_engine(&self, worker: &Worker, fleet: &FleetSnapshot, model: &Model) -> bool {
         let spec = worker.spec();
-        let next = self.attempt_after(worker);
+        let next = self.retries.next();
         let ranks = fleet.workers_at_url(&spec.url).map(|rank| rank.no());
         let tried = &Vec::from_iter(ranks.chain(next.tried.iter().copied()));
         self.has_healthy(fleet, model, &Attempt { tried, ..next })
