@@ -80,7 +80,7 @@ slow-tests: cargo
 page-tests: dashboard
 	cd $(PAGE) && npm test --silent
 
-verify: lint ## Also check features, rustdoc, dependencies and licences
+verify: lint ## Also check features, rustdoc, licences and advisories (ADVISORY_DB=FOLDER)
 	@.ci/verify
 
 reference: cargo ## Regenerate the reference pages for settings, commands, metrics and scenario keys
