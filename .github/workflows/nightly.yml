@@ -9,6 +9,15 @@ permissions:
   contents: read
 
 jobs:
+  # New advisories appear even when no commit does.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - run: .ci/advisories
+
   swarm:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
