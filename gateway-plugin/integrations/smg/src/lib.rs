@@ -24,7 +24,7 @@ use axum::response::Response;
 use covey_gateway::embedded::Embedded;
 use futures_util::future::BoxFuture;
 use smg::app_context::AppContext;
-use smg::extension::{EXTENSION, Extension};
+use smg::extension::{Extension, EXTENSION};
 use smg::server::ServerConfig;
 use smg::worker::Worker;
 use tracing::{info, warn};
@@ -38,7 +38,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long SMG's start waits for the workers on its command line. Some of them may be down.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why SMG does not start with WebAssembly enabled.
-const WASM_REFUSAL: &str = "this build of SMG does not run WebAssembly, because SMG requires versions of Wasmtime \
+const WASM_REFUSAL: &str =
+    "this build of SMG does not run WebAssembly, because SMG requires versions of Wasmtime \
     with known vulnerabilities. Remove --enable-wasm and --storage-hook-wasm-path.";
 
 /// Enables mesh mode if `COVEY_CONFIG` is set. Otherwise, it leaves the configuration unchanged.
@@ -96,9 +97,7 @@ impl Extension for MeshMode {
         // The first requests should already find their caches.
         let member = workers.covey.member();
         if !wait_until(JOIN_TIMEOUT, || member.has_joined()).await {
-            warn!(
-                "Covey has not joined its mesh yet, and routes by load until it has; run `covey doctor`"
-            );
+            warn!("Covey has not joined its mesh yet, and routes by load until it has; run `covey doctor`");
         }
         let expected = context.router_config.mode.worker_count();
         wait_until(WORKERS_TIMEOUT, || {

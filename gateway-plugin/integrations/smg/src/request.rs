@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use axum::body::{Body, to_bytes};
+use axum::body::{to_bytes, Body};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::middleware::Next;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use smg::tenant::RouteRequestMeta;
 
 use crate::response::observe;
-use crate::routing::{CURRENT, Routing};
+use crate::routing::{Routing, CURRENT};
 use crate::workers::Workers;
 
 /// Runs SMG's handler for a request.
@@ -38,7 +38,7 @@ pub(crate) async fn handle(
         Err(error) => {
             return next
                 .run(Request::from_parts(parts, failing_body(error)))
-                .await;
+                .await
         }
     };
 

@@ -4,7 +4,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{ready, Context, Poll};
 
 use axum::response::{IntoResponse, Response};
 use covey::{Failure, Lease, WorkerId};
