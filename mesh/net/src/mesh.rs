@@ -108,15 +108,23 @@ impl Mesh {
 
     /// Waits for an up-to-date status. Falls back to the cached status after [`QUERY_TIMEOUT`].
     pub async fn fresh_status(&self) -> Arc<Status> {
+        self.fresh(|thread| &thread.status).await
+    }
+
+    /// Waits for an up-to-date view of the whole mesh. Falls back to the cached view after [`QUERY_TIMEOUT`].
+    pub async fn fresh_view(&self) -> Arc<MeshView> {
+        self.fresh(|thread| &thread.view).await
+    }
+
+    /// Asks the mesh thread to rebuild a value, and waits for the result.
+    async fn fresh<T>(&self, field: impl Fn(&ThreadState) -> &OnDemand<T>) -> Arc<T> {
         let shared = self.shared();
         let thread = shared.current.load_full();
-        let built = thread
-            .status
-            .newer_than(shared.platform.mono(), || shared.wake.notify_one());
+        let built = field(&thread).newer_than(shared.platform.mono(), || shared.wake.notify_one());
         let _ = timeout(QUERY_TIMEOUT, built).await;
 
         // Load the state again, because the mesh thread may have been replaced while we waited.
-        shared.current.load().status.last()
+        field(&shared.current.load()).last()
     }
 
     /// Waits until the node is no longer [idle](Node::is_idle), so that a task can avoid polling an idle mesh.

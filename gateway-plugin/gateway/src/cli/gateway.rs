@@ -71,6 +71,10 @@ pub struct GatewayArgs {
     /// gateways. Default: none.
     #[arg(long, env = "COVEY_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
+    /// Serve anyone if this gateway has no API keys, even though other gateways of its zone have some. Default: such a
+    /// gateway serves nobody, unless it listens on loopback.
+    #[arg(long, env = "COVEY_ALLOW_UNAUTHENTICATED")]
+    pub allow_unauthenticated: bool,
     /// Log level, or a filter such as "info,covey_router=debug". Default: info.
     #[arg(long, env = "RUST_LOG", value_name = "FILTER")]
     pub log_filter: Option<String>,
@@ -216,6 +220,7 @@ impl GatewayArgs {
         {
             settings.zone = Some(zone.clone());
         }
+        settings.allow_unauthenticated |= self.allow_unauthenticated;
         if let Some(state_dir) = &self.state_dir {
             settings.state_dir = Some(state_dir.clone());
         }

@@ -14,6 +14,7 @@ use crate::config::{Config, ConfigError, Discovery, LogFormat, Settings, WorkerS
 #[derive(Clone, Debug, Args)]
 #[command(
     mut_arg("listen", |arg| arg.help("TCP address for Envoy. Default: 0.0.0.0:9002")),
+    mut_arg("allow_unauthenticated", |arg| arg.hide(true)),
     mut_arg("admin_listen", |arg| arg.help("TCP address for the admin API, dashboard, metrics and health checks. Default: 0.0.0.0:9090"))
 )]
 pub struct PickerArgs {

@@ -99,6 +99,8 @@ pub struct Config {
     pub allows_transfer_fields: bool,
     /// API keys. If there are none, authentication is off.
     pub keys: Vec<ApiKey>,
+    /// Whether a gateway without keys serves anyone, even if other gateways of its zone have keys.
+    pub allows_unauthenticated: bool,
     /// TLS configuration of the client port, or `None` for plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
     /// Origins allowed by CORS.
@@ -177,6 +179,7 @@ impl Config {
                 .collect::<Result<_, _>>()?,
             allows_transfer_fields: settings.engines.allow_transfer_fields,
             keys: secrets::api_keys(&settings.keys)?,
+            allows_unauthenticated: settings.allow_unauthenticated,
             tls: settings
                 .tls
                 .as_ref()
@@ -274,8 +277,27 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns the problems that do not stop the gateway: tokenizer warnings, incomplete zone settings, and a queue that
-    /// an autoscaler may overlook.
+    /// Returns whether this is a proxy that could give other hosts a way around the API keys of its peers.
+    pub(crate) fn needs_key_check(&self) -> bool {
+        self.protocol == ClientProtocol::Gateway
+            && self.keys.is_empty()
+            && !self.allows_unauthenticated
+            && self.covey.mesh.net.is_some()
+            && !self.listen.ip().to_canonical().is_loopback()
+    }
+
+    /// Completes the phrase "authentication is" for the log.
+    pub(crate) fn authentication(&self) -> &'static str {
+        match self.protocol {
+            ClientProtocol::Gateway if self.keys.is_empty() => "off",
+            ClientProtocol::Gateway => "on",
+            ClientProtocol::Picker { .. } => "left to Envoy",
+            ClientProtocol::Embedded => "left to the host",
+        }
+    }
+
+    /// Returns the problems that do not stop the gateway: tokenizer warnings, incomplete zone settings, a leftover
+    /// opt-out, and a queue that an autoscaler may overlook.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -288,6 +310,14 @@ impl Config {
         let entries: Vec<_> = self.workers.entries().collect();
         warnings.extend(zones::warning(self.covey.mesh.zone.as_ref(), &entries));
         warnings.extend(zones::missing_slo_warning(&self.covey, &entries));
+
+        if self.allows_unauthenticated && !self.keys.is_empty() {
+            warnings.push(
+                "`allow_unauthenticated` has no effect, because there are API keys; remove it, so that losing the keys \
+                 cannot open this gateway"
+                    .to_owned(),
+            );
+        }
 
         let has_admission_control = self.covey.admission_control.values().any(|is_on| *is_on);
         let has_several_tenants = self.keys.len() > 1 || self.tenant_header.is_some();

@@ -82,6 +82,8 @@ pub struct Settings {
     pub mesh: MeshSettings,
     /// The tenants' API keys. If there are none, authentication is off.
     pub keys: Vec<KeySettings>,
+    /// Whether a gateway without keys serves anyone, even if other gateways of its zone have keys.
+    pub allow_unauthenticated: bool,
     /// TLS certificate for the client port.
     pub tls: Option<TlsSettings>,
     /// Origins allowed by CORS, or `*` for all.
@@ -129,6 +131,7 @@ impl Default for Settings {
             tokens: TokenSettings::default(),
             mesh: MeshSettings::default(),
             keys: Vec::new(),
+            allow_unauthenticated: false,
             tls: None,
             cors_origins: Vec::new(),
             admin: AdminSettings::default(),

@@ -27,6 +27,8 @@ pub enum Fault {
     /// The request has no valid API key.
     #[strum(serialize = "invalid_api_key")]
     InvalidKey,
+    /// The gateway has no API keys although its zone requires them, so it serves nobody.
+    KeysMissing,
     /// The tenant reached a rate or concurrency limit.
     KeyLimit,
     /// The gateway, or the tenant's fair share of it, has no capacity for the request or its body.
@@ -89,9 +91,12 @@ impl Fault {
             Self::BodyIncomplete | Self::SlowClient => StatusCode::REQUEST_TIMEOUT,
             Self::InvalidKey => StatusCode::UNAUTHORIZED,
             Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => StatusCode::TOO_MANY_REQUESTS,
-            Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Self::KeysMissing
+            | Self::NoWorker
+            | Self::Resources
+            | Self::Connect
+            | Self::Busy
+            | Self::Transfer => StatusCode::SERVICE_UNAVAILABLE,
             Self::Broken | Self::WorkerUnauthorized => StatusCode::BAD_GATEWAY,
             Self::Silent | Self::FirstTokenTimeout | Self::InterTokenTimeout => {
                 StatusCode::GATEWAY_TIMEOUT
@@ -120,6 +125,7 @@ impl Fault {
             }
             Self::BodyIncomplete
             | Self::InvalidKey
+            | Self::KeysMissing
             | Self::KeyLimit
             | Self::Overloaded
             | Self::NoWorker
@@ -155,9 +161,12 @@ impl Fault {
             | Self::ResponseNotFound
             | Self::SlowClient => "invalid_request_error",
             Self::KeyLimit | Self::Overloaded | Self::QueueTimeout => "rate_limit_error",
-            Self::NoWorker | Self::Resources | Self::Connect | Self::Busy | Self::Transfer => {
-                "service_unavailable"
-            }
+            Self::KeysMissing
+            | Self::NoWorker
+            | Self::Resources
+            | Self::Connect
+            | Self::Busy
+            | Self::Transfer => "service_unavailable",
             Self::Broken
             | Self::Silent
             | Self::FirstTokenTimeout
@@ -171,6 +180,9 @@ impl Fault {
         match self {
             Self::BodyIncomplete => "The request body is incomplete.",
             Self::InvalidKey => "The API key is missing or invalid.",
+            Self::KeysMissing => {
+                "This gateway serves nobody, because it lacks the API keys that the other gateways require. The operator must configure `[[keys]]`, or set `allow_unauthenticated`."
+            }
             Self::KeyLimit => "The API key has reached its rate limit. Retry later.",
             Self::Overloaded => {
                 "The gateway, or the API key's share of it, has no capacity for this request or its body. Retry later."

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -13,6 +13,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use covey::{LimitReached, Permit, RateLimits, Request, Tenant};
 use covey_router::Router;
+use covey_status::NO_KEYS;
 use tokio::sync::Notify;
 
 use super::fault::Fault;
@@ -81,6 +82,8 @@ pub(crate) struct Keys {
     by_secret: ArcSwap<HashMap<Secret, Key>>,
     replaced: Notify,
     fingerprint: AtomicU64,
+    /// Whether all requests are refused, because the zone may require keys that this gateway lacks.
+    is_locked: AtomicBool,
 }
 
 /// An API key with its usage counters.
@@ -197,11 +200,23 @@ impl Keys {
         self.replaced.notify_waiters();
     }
 
+    /// Refuses all requests, including queued ones and open WebSocket sessions, or stops doing so.
+    pub(crate) fn set_locked(&self, is_locked: bool) {
+        self.is_locked.store(is_locked, Ordering::Release);
+        self.replaced.notify_waiters();
+    }
+
+    /// Returns whether all requests are refused. Call this before loading the keys: a reload stores new keys before it
+    /// unlocks, so the opposite order could see neither the lock nor the keys.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.is_locked.load(Ordering::Acquire)
+    }
+
     /// Summarizes the keys for comparison between gateways. The 16-bit hash is too short to confirm a guessed secret.
     pub(crate) fn summary(&self) -> String {
         let hash = self.fingerprint.load(Ordering::Relaxed) >> 48;
         match self.by_secret.load().len() {
-            0 => "none".to_owned(),
+            0 => NO_KEYS.to_owned(),
             1 => format!("1 key (#{hash:04x})"),
             count => format!("{count} keys (#{hash:04x})"),
         }
@@ -224,7 +239,12 @@ impl Keys {
     ///
     /// # Errors
     /// [`Fault::InvalidKey`] if the key has been revoked, or if the request has none and keys are now required.
+    /// [`Fault::KeysMissing`] while the keys are locked.
     pub(crate) fn current(&self, original: Option<&ApiKey>) -> Result<Option<Arc<ApiKey>>, Fault> {
+        if self.is_locked() {
+            return Err(Fault::KeysMissing);
+        }
+
         let keys = self.by_secret.load();
         if original.is_none() && keys.is_empty() {
             return Ok(None);
@@ -250,8 +270,12 @@ impl Keys {
         }
     }
 
-    /// Authenticates a request. Returns its key, `None` if authentication is off, or [`Fault::InvalidKey`].
+    /// Authenticates a request. Returns its key, `None` if authentication is off, or why it is refused.
     pub(crate) fn find(&self, headers: &HeaderMap) -> Result<Option<Key>, Fault> {
+        if self.is_locked() {
+            return Err(Fault::KeysMissing);
+        }
+
         let keys = self.by_secret.load();
         if keys.is_empty() {
             return Ok(None);

@@ -123,6 +123,7 @@ async fn forward(
     route: Route,
     request: Request<Incoming>,
 ) -> Response {
+    frontend.lifecycle.gate.decided().await;
     let authentication = frontend.keys.find(request.headers());
     let key = authentication.as_ref().ok().and_then(Option::as_ref);
     let identity = match authentication {
