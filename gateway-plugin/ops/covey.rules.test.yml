@@ -340,6 +340,14 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 9m, exp_samples: []}
       - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="CoveyCacheHitsLost", severity="warning"}', value: 1}]}
+  - name: keys_missing
+    interval: 1m
+    input_series:
+      - {series: 'covey_incident_active{job="covey", instance="a", kind="keys_missing", severity="critical"}', values: '1x2'}
+      - {series: 'covey_incident_active{job="covey", instance="b", kind="keys_missing", severity="critical"}', values: '1x2'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - {expr: *firing, eval_time: 1m, exp_samples: [{labels: '{alertname="CoveyKeysMissing", severity="critical"}', value: 1}]}
   - name: reload_failed
     interval: 1m
     input_series:

@@ -143,6 +143,17 @@ groups:
           runbook: "gateway-plugin/docs/runbook.md#overload"
           where: *where
           since: *since
+      - alert: CoveyKeysMissing
+        expr: covey:incidents:max{kind="keys_missing"}
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: a gateway lacks the API keys that its zone requires"
+          description: "If the gateway has joined without keys, it serves nobody. If it was running before the keys were introduced, it still serves anyone."
+          action: "`covey status` names the gateway. Give it the same keys as the others, or opt out with allow_unauthenticated."
+          runbook: "gateway-plugin/docs/runbook.md#keys_missing"
+          where: *where
+          since: *since
       - alert: CoveyTenantFailing
         expr: >-
           covey:incidents:max{kind="tenant_failing"}
@@ -377,7 +388,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: a setting differs between gateways"
-          description: "No requests fail. A conversation that moves between gateways may miss the cache."
+          description: "A conversation that moves between gateways may miss the cache. If the API keys differ, a client may be served by one gateway and rejected by another."
           action: "`covey status` shows the setting and its values. Set the same value on all gateways."
           runbook: "gateway-plugin/docs/runbook.md#settings_differ"
           where: *where
@@ -628,7 +639,7 @@ groups:
         # Gateways are not ready while their first workers start.
         expr: >-
           count by (job) (max_over_time(covey_gateway_ready[5m]) == 0 and covey_gateway_uptime_seconds > 300)
-          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"no_worker|requests_failing|worker_down|discovery_failed|lagging"})
+          unless on (job) (covey:mesh_incidents:max or covey:incidents:max{kind=~"no_worker|requests_failing|keys_missing|worker_down|discovery_failed|lagging"})
           unless on (job) covey_serving_verdict{verdict="waiting"} == 1
         for: 2m
         labels: {severity: warning}

@@ -13,6 +13,7 @@ use covey_router::Router;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::client_gate::ClientGate;
 use crate::config::{Config, ConfigError, ConfigSource};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
@@ -48,7 +49,12 @@ impl Gateway {
         let keys = Arc::new(Keys::default());
         keys.replace(&initial.keys);
         let budgets = Arc::new(Budgets::new(&initial));
-        let lifecycle = Arc::new(Lifecycle::new(Arc::clone(&covey)));
+        let gate = Arc::new(ClientGate::new(
+            &initial,
+            Arc::clone(&covey),
+            Arc::clone(&keys),
+        ));
+        let lifecycle = Arc::new(Lifecycle::new(Arc::clone(&covey), Arc::clone(&gate)));
         let services = Arc::new(Services::new(Arc::clone(&config)));
         let telemetry = Arc::new(Telemetry::new(&initial));
 
@@ -68,6 +74,7 @@ impl Gateway {
             config,
             covey: Arc::clone(&covey),
             keys,
+            gate,
             budgets,
             services: Arc::clone(&services),
             rotation: Mutex::new(Rotation::new(&initial)),

@@ -3,7 +3,7 @@
 //! - [`app`] wires up a [`gateway`], starts it and shuts it down.
 //! - [`config`] and `reload` parse, validate and hot-reload the settings.
 //! - `discovery` finds workers in DNS and Kubernetes.
-//! - [`lifecycle`] tracks readiness and graceful shutdown.
+//! - [`lifecycle`] tracks readiness and graceful shutdown. `client_gate` makes authentication fail closed.
 //! - `proxy` (for HTTP clients) and [`picker`] (for Envoy) are the front ends of the router in the [`covey`] library.
 //! - [`http`] has what both front ends need: listeners, TLS, API keys and resource limits.
 //! - [`admin`] is the admin server, and [`cli`] has the commands that query it.
@@ -14,6 +14,7 @@
 pub mod admin;
 pub mod app;
 pub mod cli;
+mod client_gate;
 mod clock;
 pub mod config;
 mod discovery;

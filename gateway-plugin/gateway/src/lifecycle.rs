@@ -11,6 +11,7 @@ use covey_status::ReadinessCheck;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::client_gate::ClientGate;
 use crate::clock::unix_ms;
 
 /// How long a WebSocket session gets to finish its current frame and close when the gateway ends it.
@@ -19,6 +20,7 @@ pub(crate) const SESSION_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// The start, readiness and shutdown of a gateway.
 pub(crate) struct Lifecycle {
     covey: Arc<Covey>,
+    pub(crate) gate: Arc<ClientGate>,
     draining: AtomicBool,
     /// Tells WebSocket sessions to close. Each open session holds a receiver.
     pub(crate) sessions: watch::Sender<()>,
@@ -29,9 +31,10 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub(crate) fn new(covey: Arc<Covey>) -> Self {
+    pub(crate) fn new(covey: Arc<Covey>, gate: Arc<ClientGate>) -> Self {
         Self {
             covey,
+            gate,
             draining: AtomicBool::new(false),
             sessions: watch::Sender::new(()),
             readiness: ReadinessCheck::default(),
@@ -87,10 +90,13 @@ impl Lifecycle {
         if self.is_draining() {
             return Readiness::Draining;
         }
-        if !self.covey.has_joined() {
+
+        // Missing keys are reported even while joining, because only the operator can end that state.
+        let shut_gate = self.gate.unready();
+        if !self.covey.has_joined() && shut_gate != Some(Readiness::KeysMissing) {
             return Readiness::Joining(self.covey.mesh().basic_status().phase);
         }
 
-        self.readiness.check(self.covey.router())
+        shut_gate.unwrap_or_else(|| self.readiness.check(self.covey.router()))
     }
 }

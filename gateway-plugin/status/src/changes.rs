@@ -20,6 +20,8 @@ const ENTRIES_MAX: usize = 256;
 const SHOWN_MAX: usize = 5;
 /// The shared setting that summarizes the API keys and their limits.
 pub const KEYS_SETTING: &str = "keys";
+/// The value of [`KEYS_SETTING`] on a gateway that has no keys.
+pub const NO_KEYS: &str = "none";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeKind {

@@ -38,6 +38,9 @@ const TRAFFIC_END_MS: u64 = 15_000;
 /// Replaces [`END_MS`] for packet loss, whose measurement is noisy on a link with little traffic.
 const LOSS_END_MS: u64 = 30_000;
 
+/// The subject of [`IncidentKind::KeysMissing`] on a gateway that serves nobody.
+pub(crate) const REFUSING: &str = "refusing";
+
 /// Declares the enum together with the [`Definition`] of each variant, so that a kind is described in one place.
 macro_rules! incident_kinds {
     ($($(#[$doc:meta])* $kind:ident = $definition:expr;)*) => {
@@ -68,6 +71,10 @@ incident_kinds! {
 
     /// A model's requests are queued for too long, or miss the SLO twice as often as it allows.
     Overload = critical(LASTING_MS);
+
+    /// A gateway has no API keys, although others in its zone do. Subject: `refusing` if it serves nobody, or `serving`
+    /// if it still serves anyone.
+    KeysMissing = critical(CONFIRMED_MS).reported(keys_missing);
 
     /// At least 5 % of a tenant's requests have begun to fail, while the other tenants are served.
     TenantFailing = warning(CONFIRMED_MS);
@@ -448,6 +455,26 @@ fn no_worker(reports: &Reports<'_>) -> Text {
             "Start the engines again, and read their logs. If they are running, check the network between gateways and workers.",
         ),
     }
+}
+
+fn keys_missing(reports: &Reports<'_>) -> Text {
+    let (behaviour, effect) = if reports.subject == REFUSING {
+        (
+            "serves nobody",
+            "The gateway is not ready, and answers every request with status 503.",
+        )
+    } else {
+        (
+            "still serves anyone",
+            "Clients that reach this gateway need no key, and have no limits. This is normal only while keys are being introduced.",
+        )
+    };
+
+    Text::new(
+        format!("A gateway lacks the API keys that its zone requires, and {behaviour}"),
+        effect,
+        "Give it the same `[[keys]]` as the others, and reload. To serve anyone on purpose, set `allow_unauthenticated = true`.",
+    )
 }
 
 fn discovery_failed(reports: &Reports<'_>) -> Text {

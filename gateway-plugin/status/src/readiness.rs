@@ -20,6 +20,10 @@ pub enum Readiness {
     Ready,
     /// The replica has not been in sync yet, so its view of the workers' caches is empty or partial.
     Joining(Phase),
+    /// The gateway has no API keys, and does not know yet whether its zone requires them.
+    AwaitingKeyReports,
+    /// The gateway has no API keys, but its zone requires them.
+    KeysMissing,
     /// This many workers are still waiting for their first health check.
     Checking(usize),
     /// Every worker is down or drained, or none was found, and requests do not wait for a cold start.
@@ -40,6 +44,12 @@ impl Readiness {
                     "the replica is {phase}: waiting until it is in sync with the mesh, or is alone"
                 )
             }
+            Self::AwaitingKeyReports => {
+                "there are no API keys: waiting to hear whether the other gateways have any".to_owned()
+            }
+            Self::KeysMissing => "serving nobody, because this gateway lacks the API keys that its zone requires; \
+                configure the same [[keys]] as on the others, or opt out with --allow-unauthenticated"
+                .to_owned(),
             Self::Checking(workers) => format!("{workers} workers have not been checked yet"),
             Self::NoWorker => "no worker can be used".to_owned(),
             Self::Draining => "shutting down: draining in-flight requests".to_owned(),

@@ -58,6 +58,7 @@ secret:
 
 # Client API keys. If the list is empty, clients are not authenticated. `secret` names a Secret that stores the API key
 # under `key`. The other fields are the same as in [[keys]] in docs/covey.toml. Limits and weights apply across all pods.
+# To remove the last key from a running release, also set config.allow_unauthenticated, or the new pods serve nobody.
 # Example: [{name: team-a, secret: team-a, tokens_per_minute: 2000000, weight: 2}]
 apiKeys: []
 

@@ -38,6 +38,10 @@ impl LocalReporter {
         problems_found.extend(self.restart_problem(net, gateway.router().clock().now()));
         problems_found.extend(gateway.reloader.rotation.lock().problem());
         problems_found.extend(saved_state_problem(&gateway.mesh().saved_state()));
+        // A gateway that is being replaced accepts no new clients, but may take an hour to finish its requests.
+        if !gateway.lifecycle.is_draining() {
+            problems_found.extend(gateway.lifecycle.gate.problem());
+        }
         if let Some(error) = &*gateway.telemetry.reload_error.lock() {
             problems_found.push(problem(
                 IncidentKind::ReloadFailed,
@@ -149,8 +153,9 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
         ));
     }
 
-    // An endpoint picker has no API keys, because Envoy handles authentication.
-    if config.protocol == ClientProtocol::Gateway {
+    // An endpoint picker has no API keys, because Envoy handles authentication. An opt-out is no drift.
+    let has_opted_out = config.keys.is_empty() && config.allows_unauthenticated;
+    if config.protocol == ClientProtocol::Gateway && !has_opted_out {
         settings.push((KEYS_SETTING, gateway.frontend.keys.summary()));
     }
 

@@ -72,8 +72,8 @@ impl ControlPlane {
     }
 }
 
-/// Spawns the tasks that poll the secret file, discover workers, answer peers' queries about routing decisions, and
-/// record dashboard snapshots. `supervise` restarts a task if it panics.
+/// Spawns the tasks that poll the secret file, discover workers, compare API keys with the peers, answer their
+/// queries about routing decisions, and record dashboard snapshots. `supervise` restarts a task if it panics.
 fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(Arc::clone(&gateway.reloader).watch_secrets());
@@ -83,6 +83,11 @@ fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> Joi
         let reloader = Arc::clone(&gateway.reloader);
         let apply_discovered = move || reloader.apply_discovered();
         move || discovery::watch(Arc::clone(&services), apply_discovered.clone())
+    }));
+
+    tasks.spawn(supervise("key check", {
+        let gate = Arc::clone(&gateway.lifecycle.gate);
+        move || Arc::clone(&gate).watch_peers()
     }));
 
     tasks.spawn(supervise("peer questions", {

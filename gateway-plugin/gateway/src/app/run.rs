@@ -245,9 +245,10 @@ impl Running {
             };
 
         format!(
-            "covey {name}: {clients} {scheme}://{}, admin http://{}, {mesh}, policy {}, {} workers{hint}, models {models}",
+            "covey {name}: {clients} {scheme}://{}, admin http://{}, authentication {}, {mesh}, policy {}, {} workers{hint}, models {models}",
             self.listen,
             self.admin_listen,
+            gateway_config.authentication(),
             config.policy,
             config.workers.len()
         )

@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 pub(crate) use self::cache_sizes::cache_size_warning;
 pub(crate) use self::rotation::Rotation;
+use crate::client_gate::ClientGate;
 use crate::config::{Config, ConfigError, ConfigSource, SharedConfig, read_secret_file};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
@@ -32,6 +33,7 @@ pub(crate) struct Reloader {
     pub(crate) config: SharedConfig,
     pub(crate) covey: Arc<Covey>,
     pub(crate) keys: Arc<Keys>,
+    pub(crate) gate: Arc<ClientGate>,
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) services: Arc<Services>,
     pub(crate) rotation: Mutex<Rotation>,
@@ -70,17 +72,12 @@ impl Reloader {
         let old = self.config.load_full();
         let needs_restart = old.fixed_differences(&new);
 
-        // Reconfigure the router first, so that an error leaves everything unchanged.
         let found = self.services.found.lock().clone();
         let workers = new.workers.replacing(&old.covey, &found)?;
         let mut covey = new.covey.clone();
         covey.workers = workers;
         covey.keep_fixed(&old.covey);
-        let reconfigured = self.covey.reconfigure(covey.clone());
-        reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
-
-        self.budgets.configure(&new);
-        self.config.store(Arc::new(Config {
+        let new = Config {
             listen: old.listen,
             admin_listen: old.admin_listen,
             covey,
@@ -90,11 +87,23 @@ impl Reloader {
             protocol: old.protocol,
             test_hooks: old.test_hooks,
             ..new
-        }));
+        };
+        self.gate.check_reload(&new)?;
+
+        // Reconfigure the router first, so that an error leaves everything unchanged.
+        let reconfigured = self.covey.reconfigure(new.covey.clone());
+        reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
+
+        if new.authentication() != old.authentication() {
+            info!("authentication is now {}", new.authentication());
+        }
+        self.budgets.configure(&new);
+        self.config.store(Arc::new(new));
 
         // Replacing the keys makes queued requests check their access, which needs the new model aliases.
         let config = self.config.load();
         self.keys.replace(&config.keys);
+        self.gate.on_reload(&config);
         for key in &config.keys {
             self.covey
                 .router()

@@ -27,6 +27,7 @@ pub(super) mod symptoms;
 
 use std::collections::BTreeSet;
 
+use super::changes::KEYS_SETTING;
 use super::incident::{Incident, OUT_OF_SYNC_EFFECT, Text};
 use super::incident_kind::IncidentKind;
 use super::reports::Reporter;
@@ -109,10 +110,10 @@ impl Finding {
     /// inhibition rule in Alertmanager.
     pub(super) fn explains(&self, other: &Self) -> bool {
         use IncidentKind::{
-            CacheMisses, CrashLoop, DiscoveryFailed, EventsUnread, GatewaySilent, Lagging,
-            MeshFull, NoSeed, NoWorker, Overload, PairCut, Partition, PredictionsWrong, Refused,
-            RequestsFailing, SeedUnreachable, SelfCheckFailed, SettingsDiffer, TenantFailing,
-            WorkerDisputed, WorkerDown, WorkerFailing, WorkerStalled,
+            CacheMisses, CrashLoop, DiscoveryFailed, EventsUnread, GatewaySilent, KeysMissing,
+            Lagging, MeshFull, NoSeed, NoWorker, Overload, PairCut, Partition, PredictionsWrong,
+            Refused, RequestsFailing, SeedUnreachable, SelfCheckFailed, SettingsDiffer,
+            TenantFailing, WorkerDisputed, WorkerDown, WorkerFailing, WorkerStalled,
         };
 
         let is_same_pool = self.affects(&other.subject);
@@ -132,6 +133,7 @@ impl Finding {
             }
             // When a gateway has no workers at all, that incident already quotes the discovery error.
             (NoWorker, DiscoveryFailed) => self.subject.is_empty(),
+            (KeysMissing, SettingsDiffer) => other.subject == KEYS_SETTING,
             // A gateway that is denied entry to the mesh looks isolated.
             (Refused, NoSeed) | (MeshFull, NoSeed | Partition | GatewaySilent | PairCut) => true,
             // The address of a gateway that is known to be unreachable does not answer either.

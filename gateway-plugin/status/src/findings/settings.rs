@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Finding, OUT_OF_SYNC_EFFECT, Reporter, Text};
+use crate::changes::{KEYS_SETTING, NO_KEYS};
 use crate::incident_kind::IncidentKind;
 use crate::text::{list, plural};
 
@@ -86,6 +87,7 @@ fn unaccepted_secret(secrets: &GatewaysByValue<'_>) -> Option<Finding> {
 
 /// Describes a setting that has several values. The gateways that deviate from the most common value are the location.
 fn describe_drift(setting: &str, zone: Option<&str>, values: GatewaysByValue<'_>) -> Finding {
+    let effect = effect_of_drift(setting, &values);
     let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by_key(|(_, gateways)| Reverse(gateways.len()));
     let (most_common, deviating) = values
@@ -113,7 +115,7 @@ fn describe_drift(setting: &str, zone: Option<&str>, values: GatewaysByValue<'_>
     let scope = zone.map_or_else(String::new, |zone| format!(" in zone {zone}"));
     let text = Text::new(
         format!("The setting `{setting}` differs between gateways{scope}: {summary}"),
-        effect_of_drift(setting),
+        effect,
         format!(
             "Set the same `{setting}` on all gateways{scope}, and reload or restart the changed ones."
         ),
@@ -128,7 +130,7 @@ fn describe_drift(setting: &str, zone: Option<&str>, values: GatewaysByValue<'_>
 }
 
 /// Explains what happens to requests while gateways disagree on a setting.
-fn effect_of_drift(setting: &str) -> &'static str {
+fn effect_of_drift(setting: &str, values: &GatewaysByValue<'_>) -> &'static str {
     match setting {
         "block_bytes" => {
             "No requests fail. Gateways with different block sizes cannot match each other's prompts, so the cache hit rate drops."
@@ -136,7 +138,10 @@ fn effect_of_drift(setting: &str) -> &'static str {
         WORKERS_SETTING => {
             "No requests fail. A gateway cannot continue a conversation on a worker that it does not list."
         }
-        "keys" => {
+        KEYS_SETTING if values.contains_key(NO_KEYS) => {
+            "The gateways without keys serve anyone who can reach them, without limits."
+        }
+        KEYS_SETTING => {
             "Clients may get status 401 or different rate limits, depending on which gateway they reach."
         }
         _ => OUT_OF_SYNC_EFFECT,
