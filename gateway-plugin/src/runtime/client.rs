@@ -16,6 +16,13 @@ use tokio::time::timeout;
 /// that the engine is about to close.
 pub const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The most header fields in an HTTP/1 request or response. hyper's default is 100, whereas nginx accepts 1,000 in a
+/// request (`max_headers`), and as many as fit into one memory page in a response (`proxy_buffer_size`).
+///
+/// Above 100, hyper 1.13 takes its two scratch arrays from the heap instead of the stack (`proto/h1/role.rs`). It neither
+/// initializes nor keeps them, so an ordinary message touches no more memory than before.
+pub const HEADERS_MAX: usize = 1_024;
+
 /// The granularity of [`lenient_timeout`].
 pub(super) const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 
@@ -28,6 +35,7 @@ pub(super) fn new(connect_timeout: Option<Duration>) -> Result<reqwest::Client, 
     http_client(|builder| {
         let builder = builder
             .no_proxy()
+            .http1_max_headers(HEADERS_MAX)
             .redirect(reqwest::redirect::Policy::none());
         let builder = match connect_timeout {
             Some(timeout) => builder.connect_timeout(timeout),

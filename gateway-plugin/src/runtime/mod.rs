@@ -19,7 +19,7 @@ mod registry;
 mod tests;
 
 pub use self::client::{
-    IDLE_CONNECTION_TIMEOUT, check_ca_bundle, http_client, is_local_resource_error,
+    HEADERS_MAX, IDLE_CONNECTION_TIMEOUT, check_ca_bundle, http_client, is_local_resource_error,
     lenient_timeout, tls_config,
 };
 pub use self::covey::Covey;

@@ -46,16 +46,20 @@ const HOP_BY_HOP: [HeaderName; 9] = [
     UPGRADE,
 ];
 
-/// Returns the additional hop-by-hop headers listed in `Connection`.
+/// Returns the additional hop-by-hop headers listed in `Connection`. They are sorted, because a client can list
+/// thousands, and each of its headers is looked up among them.
 fn named_by_connection(headers: &HeaderMap) -> Vec<String> {
     let values = headers
         .get_all(CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    values
+    let mut names: Vec<_> = values
         .flat_map(|value| value.split(','))
         .map(|name| name.trim().to_ascii_lowercase())
-        .collect()
+        .collect();
+
+    names.sort_unstable();
+    names
 }
 
 /// Returns the headers to forward. `excluded` are removed in addition to those that are never forwarded.
@@ -67,8 +71,8 @@ fn forwarded(headers: &HeaderMap, excluded: &[HeaderName]) -> HeaderMap {
         let is_removed = HOP_BY_HOP.contains(name)
             || excluded.contains(name)
             || connection_headers
-                .iter()
-                .any(|entry| entry == name.as_str());
+                .binary_search_by_key(&name.as_str(), String::as_str)
+                .is_ok();
         if !is_removed && !name.as_str().starts_with("x-covey-") {
             out.append(name.clone(), value.clone());
         }

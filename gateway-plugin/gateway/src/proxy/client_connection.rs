@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Method, Request, Response, Version};
+use covey::internal::HEADERS_MAX;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -35,7 +36,8 @@ use crate::http::wakeup::when_woken;
 
 /// How long a client without open streams gets to acknowledge a GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of the request headers.
+/// Maximum size of the request headers. HTTP/2 adds 32 bytes per field, so this fits the 32 KiB that nginx accepts even
+/// in 1,000 fields.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of concurrent requests on an HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
@@ -202,6 +204,7 @@ fn builder(streams: Streams, idle_timeout: Duration) -> Builder<Streams> {
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(idle_timeout)
+        .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX as usize);
     builder
         .http2()

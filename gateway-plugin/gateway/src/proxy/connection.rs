@@ -13,8 +13,7 @@ use std::time::Duration;
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
-use covey::internal::IDLE_CONNECTION_TIMEOUT;
-use covey::internal::supervise;
+use covey::internal::{HEADERS_MAX, IDLE_CONNECTION_TIMEOUT, supervise};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
@@ -62,6 +61,7 @@ impl Connection {
 
     async fn handshake(stream: impl Read + Write + Unpin + Send + 'static) -> hyper::Result<Self> {
         let (sender, driver) = http1::Builder::new()
+            .max_headers(HEADERS_MAX)
             .max_buf_size(READ_BYTES_MAX)
             .handshake(stream)
             .await?;
