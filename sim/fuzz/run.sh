@@ -29,6 +29,8 @@ sources() {
 dictionary() {
   grep -rhoE '"[A-Za-z_/:][A-Za-z0-9_/:.-]{1,50}"' $(sources "$1") | sort -u
   printf '"%s"\n' null true false '[]' '{}' -1 1e999 NaN 4294967296 18446744073709551615 '\\u0000' '\\ud83d' '\\\"' '\xfe\xfd\xfc'
+  # These help to build JSON inside strings. serde_json parses the string under the last one again.
+  printf '"%s"\n' '\\u0022' '\\u005c' '[[[[[[[[' ']]]]]]]]' '{\"$serde_json::private::RawValue\":\"'
 }
 
 cargo fuzz build "${options[@]}"

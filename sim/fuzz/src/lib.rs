@@ -111,6 +111,10 @@ pub fn requests() -> Vec<(usize, String)> {
         ),
     ];
 
+    for inner in embedded_json() {
+        requests.extend(requests_with(&inner));
+    }
+
     for case in token_cases()["cases"]
         .as_array()
         .expect("`cases` should be an array")
@@ -126,6 +130,42 @@ pub fn requests() -> Vec<(usize, String)> {
         .into_iter()
         .map(|(api, body)| (api_index(api), body.to_string()))
         .collect()
+}
+
+/// Returns JSON texts for the places where a string holds JSON, or where a client's JSON is echoed.
+pub fn embedded_json() -> [String; 4] {
+    // serde_json parses the string under this key again (RUSTSEC-2026-0650).
+    let reparsed = |inner: &str| json!({"$serde_json::private::RawValue": inner}).to_string();
+    let in_arrays = |inner: &str, depth| "[".repeat(depth) + inner + &"]".repeat(depth);
+
+    [
+        json!({"a": json!({"b": "[\"\\u00e9\", {}]"}).to_string()}).to_string(),
+        format!(r#"{{"a":{}}}"#, in_arrays("1", 130)),
+        reparsed(&in_arrays("1", 100)),
+        reparsed(&in_arrays(&reparsed(&in_arrays(&reparsed("1"), 20)), 20)),
+    ]
+}
+
+/// Returns requests that have the JSON text `inner` as tool call arguments and as a tool result.
+fn requests_with(inner: &str) -> [(Api, Value); 3] {
+    let call =
+        json!({"id": "c", "type": "function", "function": {"name": "f", "arguments": inner}});
+    let reparsed = json!({"$serde_json::private::RawValue": inner});
+
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "Hi"},
+        {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "tool_call_id": "c", "content": inner}]});
+    let responses = json!({"model": "m", "metadata": reparsed,
+        "input": [{"type": "function_call", "call_id": "c", "name": "f", "arguments": inner},
+            {"type": "function_call_output", "call_id": "c", "output": inner}]});
+    let messages = json!({"model": "m", "max_tokens": 9, "messages": [
+        {"role": "assistant", "content": [{"type": "tool_use", "id": "c", "name": "f", "input": reparsed}]},
+        {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": inner}]}]});
+
+    [
+        (Api::Chat, chat),
+        (Api::Responses, responses),
+        (Api::Messages, messages),
+    ]
 }
 
 fn api_index(api: Api) -> usize {

@@ -6,6 +6,8 @@ mod access;
 mod accounting;
 mod adapters;
 mod attention;
+#[cfg(target_os = "linux")]
+mod authentication;
 #[cfg(feature = "full")]
 mod benchmarks;
 mod binary;
@@ -26,6 +28,7 @@ mod event_tokens;
 mod failures;
 mod feeds;
 mod fleet_status;
+mod header_limits;
 mod health;
 mod hooks;
 mod hostile;
@@ -46,6 +49,7 @@ mod mesh_mode;
 #[path = "../../../examples/mesh_only.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 mod mesh_only;
+mod nesting;
 mod operator;
 mod ops;
 #[cfg(feature = "full")]

@@ -4,9 +4,12 @@
 #![no_main]
 
 use covey::Api;
-use covey_fuzz::{MEMORY_BYTES_MAX, join, split, with_case, with_memory_limit, write_seeds};
+use covey_fuzz::{
+    MEMORY_BYTES_MAX, embedded_json, join, split, with_case, with_memory_limit, write_seeds,
+};
 use covey_prompt::{CompletionForm, Output};
 use libfuzzer_sys::fuzz_target;
+use serde_json::json;
 
 const EVENTS: [&str; 15] = [
     r#"{"choices":[{"index":0,"delta":{"role":"assistant","content":"Hi","reasoning":"Hm"},"token_ids":[1,2]}]}"#,
@@ -41,12 +44,38 @@ fuzz_target!(init: write_seeds(seeds()), |input: &[u8]| {
 fn seeds() -> Vec<Vec<u8>> {
     let mut bodies = EVENTS.map(Vec::from).to_vec();
     bodies.extend(EVENTS.windows(3).map(event_stream));
+    for inner in embedded_json() {
+        bodies.extend(bodies_with(&inner));
+    }
 
     let mut seeds = Vec::new();
     for api in 0..Api::ALL.len() {
         seeds.extend(bodies.iter().map(|body| with_case(api, body)));
     }
     seeds
+}
+
+/// Returns responses that echo the JSON text `inner` as metadata, or carry it in a string as tool call arguments.
+fn bodies_with(inner: &str) -> [Vec<u8>; 4] {
+    let item = json!({"type": "function_call", "call_id": "c", "name": "f", "arguments": inner});
+    let response =
+        format!(r#"{{"id":"resp_1","status":"completed","metadata":{inner},"output":[{item}]}}"#);
+    let completed = format!(r#"{{"type":"response.completed","response":{response}}}"#);
+
+    let call = json!({"index": 0, "id": "c", "function": {"name": "f", "arguments": inner}});
+    let chunk = json!({"choices": [{"index": 0, "delta": {"tool_calls": [call]}}]});
+
+    let block = json!({"type": "tool_use", "id": "c", "name": "f", "input": {}});
+    let start = json!({"type": "content_block_start", "index": 0, "content_block": block});
+    let input = json!({"type": "input_json_delta", "partial_json": inner});
+    let delta = json!({"type": "content_block_delta", "index": 0, "delta": input});
+
+    [
+        response.into_bytes(),
+        event_stream(&[&completed]),
+        event_stream(&[&chunk.to_string(), "[DONE]"]),
+        event_stream(&[&start.to_string(), &delta.to_string()]),
+    ]
 }
 
 /// Frames `events` as server-sent events, one per piece, with comments and mixed line endings.
