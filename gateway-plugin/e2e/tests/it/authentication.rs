@@ -238,8 +238,9 @@ fn a_seed_that_restarts_without_its_keys_is_closed_by_the_peers_that_dial_it() {
         until_converged(&[&seed, &peer]).await;
 
         seed.stop().await;
+        // The peer's next dial may come after the seed has stopped waiting for one.
         let seed = start(&member, &[]).await;
-        assert_refused(request(&seed)).await;
+        until_closed(&seed).await;
     });
 }
 

@@ -11,6 +11,7 @@ use covey_status::{
 };
 
 use super::*;
+use crate::client_gate::ClientGate;
 use crate::config::{Config, Settings};
 
 /// Returns a snapshot in which every optional value is present.
@@ -73,10 +74,11 @@ async fn scrape(state_dir: &Path) -> String {
     status.clock_ahead_ms = Some(0);
     let telemetry = Telemetry::new(&config);
     telemetry.counters.count_spillovers("us", 1);
+    let gate = ClientGate::new(&config, Arc::clone(&covey), Arc::default());
 
     to_prometheus_text(&text(Scrape {
         telemetry: Arc::new(telemetry),
-        lifecycle: Arc::new(Lifecycle::new(Arc::clone(&covey))),
+        lifecycle: Arc::new(Lifecycle::new(Arc::clone(&covey), Arc::new(gate))),
         budgets: Arc::new(Budgets::new(&config)),
         keys: vec![Arc::new(KeyUsage {
             name: "k".into(),
