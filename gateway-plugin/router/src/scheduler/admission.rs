@@ -357,7 +357,16 @@ impl Admission<'_> {
         };
 
         match comparison.run(|selection, ranking| self.apply_rules(selection, ranking, checks)) {
-            Ok(result) => result,
+            Ok(Ok(Some(choice))) => Ok(choice),
+            Ok(Ok(None)) if attempt.is_hedge => Err(NotStarted::Rejected(Rejection::QueueFull)),
+            Ok(Ok(None)) => {
+                let at_home = Attempt {
+                    stays_home: true,
+                    ..*attempt
+                };
+                self.choose(&at_home, checks)
+            }
+            Ok(Err(not_started)) => Err(not_started),
             Err(Rejection::NoWorker(reasons))
                 if checks.waits_for_health && may_recover(&reasons) =>
             {
@@ -367,12 +376,13 @@ impl Admission<'_> {
         }
     }
 
+    /// Returns `None` if only remote workers are healthy, and the request may not use them because they have no room.
     fn apply_rules(
         &self,
         selection: &Selection<'_>,
         mut ranking: Ranking,
         checks: Checks,
-    ) -> Result<Choice, NotStarted> {
+    ) -> Result<Option<Choice>, NotStarted> {
         let context = self.context;
         let needs = &selection.workers.needs;
         let is_in_panic = selection.workers.is_in_panic();
@@ -422,6 +432,18 @@ impl Admission<'_> {
             verdict = Ok(());
         }
 
+        if is_limited && !self.model.remote.is_empty() {
+            let spillover = Spillover::new(context, &self.state.horizon);
+            if spillover.would_overload_neighbour(selection, &ranking.chosen) {
+                let passes = |remote: &Scored| rules.check(remote).is_ok();
+                let Some(remote) = spillover.find_remote(selection, passes) else {
+                    return Ok(None);
+                };
+                ranking.switch_to(remote, Reason::Spillover);
+                verdict = Ok(());
+            }
+        }
+
         // A worker without a limit is avoided while it backs off, but that is no reason to wait (I20).
         if let Err(hold) = verdict
             && !rules.is_unlimited(&ranking.chosen)
@@ -433,12 +455,23 @@ impl Admission<'_> {
             return Err(NotStarted::Held(hold));
         }
 
+        Ok(Some(Self::choice(
+            &rules,
+            &ranking,
+            checks.limits,
+            uses_cache,
+        )))
+    }
+
+    /// Describes the start on the ranking's chosen worker.
+    fn choice(rules: &Rules<'_>, ranking: &Ranking, limits: Limits, uses_cache: bool) -> Choice {
+        let selection = rules.selection;
         let chosen = &ranking.chosen;
         let footprint = rules.footprint(chosen);
         let grant = Grant::new(
-            context,
+            rules.context,
             selection.workers.worker(chosen.worker),
-            selection.decision(&ranking),
+            selection.decision(ranking),
         );
 
         let mut reuse = None;
@@ -455,16 +488,16 @@ impl Admission<'_> {
             });
         }
 
-        Ok(Choice {
+        Choice {
             passage: rules
                 .pass_kv_budget(&grant.worker, footprint)
                 .unwrap_or(Passage::Fits),
             grant,
-            class: is_limited.then(|| rules.slot_class(footprint)),
-            fallback: hold_for(Wait::Slot, &rules, chosen),
+            class: (limits == Limits::Enforced).then(|| rules.slot_class(footprint)),
+            fallback: hold_for(Wait::Slot, rules, chosen),
             has_conversation: selection.has_conversation(chosen),
             reuse,
-        })
+        }
     }
 
     /// Returns whether the KV budget may hold the request.

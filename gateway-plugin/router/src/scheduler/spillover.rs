@@ -8,9 +8,10 @@
 //! - A new conversation leaves if it would have to queue, or if every local worker is saturated.
 //! - After a local worker has failed a request, its retry leaves too, because the whole zone may be affected. For the same
 //!   reason, a request that has failed in another zone stays at home.
+//! - A stall is only a guess, so it entitles a request or its hedge to no more than the room that other zones have.
 //!
-//! None of this applies to a follow-up that goes to its cached conversation, or if no local worker is eligible. The
-//! scorer handles those cases.
+//! None of this applies to a follow-up that goes to its cached conversation, or if the local workers are down or keep
+//! failing. The scorer handles those cases.
 
 use covey_mesh::input::Load;
 
@@ -75,6 +76,21 @@ impl<'a> Spillover<'a> {
 
         let last_tried = selection.attempt.tried.last().copied();
         last_tried.is_some_and(is_local) && is_local(best.worker)
+    }
+
+    /// Returns whether the `chosen` worker is remote and has no room, while a local worker only seems stuck.
+    pub(super) fn would_overload_neighbour(
+        &self,
+        selection: &Selection<'_>,
+        chosen: &Scored,
+    ) -> bool {
+        let workers = selection.workers;
+        let worker = workers.worker(chosen.worker);
+        if workers.prefers_local || !worker.is_remote() || selection.has_conversation(chosen) {
+            return false;
+        }
+
+        (selection.attempt.is_hedge || workers.any_local_stalled()) && !self.has_room(worker)
     }
 
     /// Returns the best of a few remote workers that have room and that `accepts` agrees to.

@@ -84,6 +84,7 @@ impl Submission {
             context_tokens_min: self.context_tokens_min,
             waited: self.waited,
             waited_for: self.waited_for,
+            ..Attempt::default()
         }
     }
 }

@@ -37,6 +37,10 @@ pub(crate) struct Attempt<'a> {
     pub(crate) tried: &'a [WorkerNo],
     /// Whether a worker of any role in another zone has failed the request, so that it must stay in this one.
     pub(crate) has_failed_abroad: bool,
+    /// Whether only local workers are eligible, even if they are stalled.
+    pub(crate) stays_home: bool,
+    /// Whether another attempt of the request is still running.
+    pub(crate) is_hedge: bool,
     /// Shortest context that has not rejected the request.
     pub(crate) context_tokens_min: u64,
     pub(crate) waited: Duration,
@@ -116,7 +120,7 @@ impl<'a> Candidates<'a> {
             in_grace: None,
             subset: request.subset.as_ref(),
             tried: attempt.tried,
-            stays_home: false,
+            stays_home: attempt.stays_home,
             is_administrative: request.work == Work::Administration,
             tenant: request.tenant.id,
             tolerance: Tolerance::Healthy,
@@ -143,6 +147,20 @@ impl<'a> Candidates<'a> {
     fn any_local(&self) -> bool {
         let mut local = self.fleet.resolve(&self.model.local.ascending);
         local.any(|worker| self.check(worker).is_ok())
+    }
+
+    /// Returns whether a local worker would be eligible, had it not stalled.
+    pub(crate) fn any_local_stalled(&self) -> bool {
+        let needs = Needs {
+            tolerance: Tolerance::Alive,
+            ..self.needs
+        };
+
+        let mut local = self.fleet.resolve(&self.model.local.ascending);
+        local.any(|worker| {
+            eligibility(worker, self.index.record(worker), &needs).is_ok()
+                && worker.health().lacks_progress()
+        })
     }
 
     /// Returns the workers from which a selection takes its sample.
@@ -185,7 +203,7 @@ impl<'a> Candidates<'a> {
                     // A last resort cannot be waited for, so any zone's free slot will do.
                     self.prefers_local =
                         !self.model.remote.is_empty() && !self.is_in_panic() && self.any_local();
-                    self.needs.stays_home = self.prefers_local && attempt.has_failed_abroad;
+                    self.needs.stays_home |= self.prefers_local && attempt.has_failed_abroad;
                     return Ok(self);
                 }
             }

@@ -30,7 +30,7 @@ pub(crate) struct Needs<'a> {
     pub(crate) subset: Option<&'a Subset>,
     /// Workers that have failed this request.
     pub(crate) tried: &'a [WorkerNo],
-    /// Whether remote workers are excluded, because one of them has failed this request and a local one is eligible.
+    /// Whether remote workers are excluded, because a local one is eligible, and they have failed this request or lack room.
     pub(crate) stays_home: bool,
     /// Whether the request administers the engine, for example to wake it.
     pub(crate) is_administrative: bool,

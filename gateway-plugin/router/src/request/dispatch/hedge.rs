@@ -176,7 +176,11 @@ impl Dispatch {
     ) -> Option<Lease> {
         // Spillover looks at the worker that was tried last, so that one stays at the end.
         let tried = &[avoided, attempt.tried].concat();
-        let attempt = Attempt { tried, ..*attempt };
+        let attempt = Attempt {
+            tried,
+            is_hedge: true,
+            ..*attempt
+        };
         if !self.has_healthy(fleet, model, &attempt) {
             return None;
         }
