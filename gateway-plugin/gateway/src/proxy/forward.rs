@@ -4,8 +4,7 @@
 //! attempt, and says whether a failed attempt may be retried. Bodies are forwarded byte for byte, except for model
 //! aliases, the security [`Rules`], and the fields needed for prefill/decode disaggregation.
 //!
-//! An *isolated* tenant's requests carry a cache salt, which keeps them from sharing KV blocks with other tenants. They
-//! may only go to engines that honor the salt.
+//! Each attempt also applies the tenant's cache [`Isolation`], which depends on the worker's engine.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -29,6 +28,7 @@ use super::context::RequestContext;
 use super::events::StreamErrorEncoder;
 use super::exchange::{AttemptOutcome, FailedAttempt, exchange};
 use super::frontend::Frontend;
+use super::isolation::{Isolation, Protection};
 use super::keep_alive::KeepAlive;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
@@ -49,7 +49,7 @@ use crate::telemetry::arrival::Arrival;
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
 
-/// How long an isolated tenant's request waits for its worker's engine type to become known.
+/// How long a request that requires isolation waits for its worker's engine type to become known.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 const DESCRIPTION_POLL: Duration = Duration::from_millis(20);
 
@@ -337,6 +337,7 @@ async fn prepare(
     let rules = Rules {
         endpoint: Endpoint::from_path(parts.uri.path()),
         key: context.in_flight.key().cloned(),
+        isolation: isolation(context, config, &parts),
         is_multi_tenant: config.keys.len() > 1,
         removes_transfers: !config.allows_transfer_fields,
         has_prefill_workers: context.frontend.router.fleet_snapshot().has_transfers(),
@@ -353,6 +354,7 @@ async fn prepare(
         session_header: config.session_header.as_ref(),
     };
     let _render_span = upgrade.is_none().then(|| context.record.spans.render());
+    let mut planned = None;
     let (request, body) = match body {
         // Drop any body sent with a WebSocket handshake, because it would bypass the rules.
         _ if upgrade.is_some() => {
@@ -362,6 +364,7 @@ async fn prepare(
         }
         Upload::Whole(buffer) => {
             let prepared = request::prepare(context, &rules, &head, buffer).await?;
+            planned = prepared.isolation;
             (prepared.request, Upload::Whole(prepared.body))
         }
         Upload::Streamed(body) => {
@@ -393,9 +396,26 @@ async fn prepare(
         path,
         body,
         upgrade,
-        isolation: rules.isolated_key().is_some().then_some(rules),
+        isolation: planned.or(rules.isolation).map(Box::new),
+        protection: Protection::default(),
     };
     Ok((request, outgoing))
+}
+
+/// Returns the request's cache isolation, or `None` if it shares the cache.
+fn isolation(context: &RequestContext, config: &Config, parts: &Parts) -> Option<Isolation> {
+    let key = context.in_flight.key()?;
+
+    // Use the name in the header, because gateways can disagree on the names that share the account `other`.
+    let header = config
+        .tenant_header
+        .as_ref()
+        .filter(|_| key.is_trusted_proxy);
+    let tenant_name = header.map(|header| {
+        let claimed = parts.headers.get_all(header).iter().next_back();
+        claimed.map_or(&[][..], HeaderValue::as_bytes)
+    });
+    Isolation::new(key, tenant_name, parts.uri.path())
 }
 
 /// Receives the request body. If it is rejected while the client is still sending, drains the rest in the background.
@@ -578,9 +598,10 @@ async fn attempt(
     spans::record_decision(&span, &decision);
     drop(span);
 
-    if let Some(rules) = &outgoing.isolation {
-        // Check cache salt support again, because this worker may have been unknown when the request arrived.
-        let Some(engine) = wait_for_engine_kind(lease.worker()).await else {
+    let mut protected = None;
+    if let Some(isolation) = &outgoing.isolation {
+        // This worker may have been unknown when the request arrived.
+        if isolation.is_required && wait_for_engine_kind(lease.worker()).await.is_none() {
             lease.withdraw();
             let retryable = AttemptOutcome {
                 result: Err(Fault::NoWorker),
@@ -590,13 +611,18 @@ async fn attempt(
                 }),
             };
             return Ok((retryable, decision));
-        };
-        if rules.ignores_salt(|| Some(engine)) {
+        }
+        let router = &context.frontend.router;
+        let protection =
+            isolation.protect(router, dispatch.request(), lease.worker(), decision.role);
+        let Some(protection) = protection else {
             lease.withdraw();
             context.record.rejected(Fault::NotIsolated);
             return Ok((AttemptOutcome::fatal(Fault::NotIsolated), decision));
-        }
+        };
+        protected = Some(outgoing.protected(protection, decision.role));
     }
+    let outgoing = protected.as_deref().unwrap_or(outgoing);
 
     let started = prefill::start(context, dispatch, outgoing, &mut lease).await;
     if started.is_err() {
