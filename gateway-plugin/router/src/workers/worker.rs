@@ -23,7 +23,7 @@ use super::zone::ZoneId;
 use crate::clock::{AtomicInstant, Instant, micros};
 use crate::config::{Config, Role, WorkerSpec};
 use crate::end::End;
-use crate::engine::{Capacity, Report};
+use crate::engine::{Capacity, Report, SaltSupport};
 use crate::load::{PrefillRate, WorkerLoad};
 use crate::prediction::{Detector, FeedLag, Mismatch, Observation};
 use crate::signal::Signal;
@@ -315,7 +315,25 @@ impl Worker {
         self.reported.lock().description.clone()
     }
 
-    pub(crate) fn is_described(&self) -> bool {
+    /// Returns what the engine does with a cache salt in a request for `path`.
+    pub fn salt_support(&self, path: &str) -> SaltSupport {
+        let engine = self.engine();
+        let support = engine.salt_support(path);
+        if support != SaltSupport::Honored || !engine.salt_depends_on_version(path) {
+            return support;
+        }
+
+        // The newest version is assumed until the server info, which also has this capacity, has been read.
+        let knows_version = self.probing.lock().cache_sizes().capacity_tokens.is_some();
+        if knows_version {
+            SaltSupport::Honored
+        } else {
+            SaltSupport::Uncertain
+        }
+    }
+
+    /// Returns whether the worker has described itself, so that its kind of engine is known.
+    pub fn is_described(&self) -> bool {
         self.reported.lock().description.is_some()
     }
 
