@@ -6,8 +6,9 @@ use std::sync::Arc;
 use covey::{Api, Work};
 use covey_prompt::Object;
 
-use crate::config::{ApiKey, Secret};
+use crate::config::{ApiKey, Isolate, Secret};
 use crate::http::routes::{self, Endpoint, Route};
+use crate::proxy::isolation::Isolation;
 use crate::proxy::rules::Rules;
 
 /// Returns whether a gateway without `allow_paths` would forward this path to an engine.
@@ -40,12 +41,13 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
         weight: 1.0,
         models: None,
         priority: 0,
-        is_isolated: true,
+        isolate: Isolate::Required,
         allows_commands: false,
     };
     let rules = Rules {
         endpoint: Endpoint::from_path(Api::Responses.path()),
-        key: Some(Arc::new(key)),
+        isolation: Isolation::new(&key, None, Api::Responses.path()),
+        key: Some(Arc::new(key.clone())),
         is_multi_tenant: true,
         removes_transfers: true,
         has_prefill_workers: true,
@@ -55,5 +57,9 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
     if let Some(edit) = rules.check(body, Object::parse(body).as_ref()).ok()?.edit {
         edit.apply(&mut forwarded);
     }
+
+    let mut isolation = rules.isolation?;
+    isolation.plan(&key, Object::parse(&forwarded).as_ref());
+    isolation.salting_edit()?.clone().apply(&mut forwarded);
     Some(forwarded)
 }

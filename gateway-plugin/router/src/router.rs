@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use arc_swap::ArcSwap;
 use covey_crdt::id::{ModelName, ReplicaId, WorkerId};
 use covey_mesh::input::{Load, Local};
-use covey_prompt::{Api, Object, PromptFormat, Request, Tenant, TokenizeError};
+use covey_prompt::{Api, Preparation, PromptFormat, Request, Tenant, TokenizeError};
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 
@@ -174,16 +174,16 @@ impl Router {
     /// If [`Self::is_slow_to_read`] returns `true`, call this on a thread that may block.
     #[must_use]
     pub fn read(&self, api: Option<Api>, body: &[u8]) -> Request {
-        self.read_parsed(api, body, None)
+        self.read_prepared(api, body, Preparation::default())
     }
 
-    /// Reads a request like [`Self::read`]. If the caller has parsed this body, its `object` saves one pass over it.
+    /// Reads a request like [`Self::read`], for a caller that has parsed the body or has a cache salt for it.
     #[must_use]
-    pub fn read_parsed(
+    pub fn read_prepared(
         &self,
         api: Option<Api>,
         body: &[u8],
-        object: Option<&Object<'_>>,
+        preparation: Preparation<'_>,
     ) -> Request {
         let fleet = self.fleet_snapshot();
         let format_of = |name: Option<&str>| match fleet.models().find(name) {
@@ -201,10 +201,7 @@ impl Router {
         };
 
         let now_us = &|| self.clock.now().as_micros();
-        let read = || match api.zip(object) {
-            Some((api, object)) => Request::read_object(api, object, format_of, now_us),
-            None => Request::read(api, body, format_of, now_us),
-        };
+        let read = || Request::read_with(api, body, preparation, format_of, now_us);
         // A fault in reading a prompt must not fail its request (I11).
         let request = catch_unwind(AssertUnwindSafe(read))
             .unwrap_or_else(|_| Request::read(None, body, format_of, now_us));

@@ -3,6 +3,7 @@
 
 mod attacks;
 mod engines;
+mod isolation;
 mod operators;
 mod resources;
 mod tenants;

@@ -19,6 +19,7 @@ use super::Assessment;
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::gateway::Gateway;
+use crate::proxy::isolation::timing_warnings;
 use crate::reload::cache_size_warning;
 
 /// A wall clock that is further than this from the median gets a hint.
@@ -92,6 +93,7 @@ impl DoctorReport {
                 .chain(gateway.lifecycle.refused_workers())
                 .chain(cache_size_warning(router))
                 .chain(rank_warnings)
+                .chain(timing_warnings(&config, router))
                 .collect(),
             models_without_workers: models_without_workers(&config, fleet.models()),
             models: PoolDetails::list(router),

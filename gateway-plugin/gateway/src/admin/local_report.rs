@@ -17,7 +17,7 @@ use covey_status::text::plural;
 use covey_status::{IncidentKind, KEYS_SETTING, SECRETS_SETTING, VERSION_SETTING, WORKERS_SETTING};
 use strum::VariantArray as _;
 
-use crate::config::{ClientProtocol, Service};
+use crate::config::{ClientProtocol, Isolate, Service};
 use crate::gateway::Gateway;
 
 /// Builds successive reports, and tracks which failure counters increased recently.
@@ -152,6 +152,19 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     // An endpoint picker has no API keys, because Envoy handles authentication.
     if config.protocol == ClientProtocol::Gateway {
         settings.push((KEYS_SETTING, gateway.frontend.keys.summary()));
+
+        // The summary of the keys leaves this out, so that it stays comparable with that of the previous release.
+        let sharing = config
+            .keys
+            .iter()
+            .filter(|key| key.isolate == Isolate::Never);
+        let mut names: Vec<_> = sharing.map(|key| key.name.as_str()).collect();
+        names.sort_unstable();
+        let hash = short_hash(&names.join("\n"));
+        settings.push((
+            "keys.isolate",
+            format!("{} set to false ({hash})", names.len()),
+        ));
     }
 
     let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());

@@ -43,7 +43,7 @@ pub(crate) use self::endpoint::endpoint;
 pub(crate) use self::error::NO_ADDRESS;
 pub use self::error::{ConfigError, flag_for_setting};
 pub(crate) use self::mesh::{is_remote, read_secret_file, wildcard};
-pub use self::secrets::{ApiKey, Secret};
+pub use self::secrets::{ApiKey, Isolate, Secret};
 pub use self::settings::{
     Discovery, LimitSettings, LogFormat, LogSettings, Settings, WorkerSettings,
 };

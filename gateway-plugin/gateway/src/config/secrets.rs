@@ -52,6 +52,17 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// How strictly a key's cached prompts are kept apart from those of other tenants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolate {
+    /// `isolate = false`: the tenant shares the cache.
+    Never,
+    /// The default: if there are other tenants, the tenant is isolated as far as the engine allows, and always served.
+    WherePossible,
+    /// `isolate = true`: a request is refused unless its engine honors the cache salt.
+    Required,
+}
+
 /// A tenant's API key, rate limits and permissions.
 #[derive(Clone, Debug)]
 pub struct ApiKey {
@@ -67,8 +78,8 @@ pub struct ApiKey {
     pub models: Option<BTreeSet<String>>,
     /// The tenant's default priority, and the most urgent one it may request.
     pub priority: i32,
-    /// Whether the tenant is prevented from sharing cached KV blocks with other tenants.
-    pub is_isolated: bool,
+    /// Whether the tenant shares cached KV blocks with other tenants.
+    pub isolate: Isolate,
     /// Whether the tenant may send the engine commands in `allow_paths`.
     pub allows_commands: bool,
     /// Whether the key may name tenants.
@@ -101,10 +112,21 @@ impl ApiKey {
         })
     }
 
+    /// Returns whether the key's requests are isolated. `names_tenants` says that several named tenants use the key.
+    pub(crate) const fn is_isolated(&self, names_tenants: bool) -> bool {
+        match self.isolate {
+            Isolate::Never => false,
+            Isolate::WherePossible => !self.is_only_key || names_tenants,
+            Isolate::Required => true,
+        }
+    }
+
     /// Returns whether the tenant may open WebSockets. The gateway does not inspect their messages, so it could not
     /// enforce isolation, a model allowlist or a token rate limit.
-    pub(crate) const fn allows_websockets(&self) -> bool {
-        !self.is_isolated && self.models.is_none() && self.limits.tokens_per_minute.is_none()
+    pub(crate) fn allows_websockets(&self) -> bool {
+        self.isolate != Isolate::Required
+            && self.models.is_none()
+            && self.limits.tokens_per_minute.is_none()
     }
 
     /// Hashes the secret and settings, so that gateways can check that their keys match.
@@ -117,7 +139,7 @@ impl ApiKey {
             weight,
             models,
             priority,
-            is_isolated,
+            isolate,
             allows_commands,
             is_trusted_proxy,
             is_only_key: _,
@@ -128,6 +150,10 @@ impl ApiKey {
             limits.tokens_per_minute,
         ];
 
+        // Gateways of the previous release compare this hash, and know only whether isolation is required. The keys
+        // that share the cache are reported as a separate setting.
+        let requires_isolation = *isolate == Isolate::Required;
+
         xxh3_64(
             serde_json::json!([
                 name,
@@ -136,7 +162,7 @@ impl ApiKey {
                 weight,
                 models,
                 priority,
-                is_isolated,
+                requires_isolation,
                 allows_commands,
                 is_trusted_proxy
             ])
@@ -145,15 +171,23 @@ impl ApiKey {
         )
     }
 
-    /// Derives an isolated tenant's cache salt as an HMAC of the salt in the request, if any. The HMAC is keyed by the
-    /// secret, so all gateways agree on the result and other tenants cannot guess it.
-    pub(crate) fn cache_salt(&self, request_salt: Option<&[u8]>) -> String {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.0.as_ref());
+    /// Derives a tenant's cache salt as an HMAC of its name within the key and of the JSON salt in the request. Both
+    /// can be absent. The HMAC is keyed by the secret, so all gateways agree on the result and no tenant can guess it.
+    pub(crate) fn cache_salt(&self, tenant_name: &[u8], request_salt: Option<&[u8]>) -> String {
+        let mut key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.0.as_ref());
+        if !tenant_name.is_empty() {
+            // Each name gets its own HMAC key, so that no request salt can imitate a name.
+            let material = [self.secret.0.as_ref(), tenant_name].concat();
+            key = hmac::Key::new(hmac::HMAC_SHA256, &material);
+        }
         let tag = hmac::sign(&key, request_salt.unwrap_or_default());
-        tag.as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+
+        let mut salt = String::with_capacity(2 * SHA256_OUTPUT_LEN);
+        for byte in tag.as_ref() {
+            let digits = [byte >> 4, byte & 0xf].map(|digit| char::from_digit(digit.into(), 16));
+            salt.extend(digits.into_iter().flatten());
+        }
+        salt
     }
 }
 
@@ -208,7 +242,11 @@ pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigErr
             weight: key.weight.unwrap_or(1.0),
             models: key.models.clone().map(BTreeSet::from_iter),
             priority: key.priority,
-            is_isolated: key.isolate,
+            isolate: match key.isolate {
+                Some(false) => Isolate::Never,
+                None => Isolate::WherePossible,
+                Some(true) => Isolate::Required,
+            },
             allows_commands: key.allow_commands,
             is_trusted_proxy: key.trusted_proxy,
             is_only_key: entries.len() == 1,

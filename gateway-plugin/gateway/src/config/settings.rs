@@ -311,9 +311,9 @@ pub struct KeySettings {
     /// The tenant's default priority, and the most urgent one it may request. Lower numbers go first.
     #[serde(default)]
     pub priority: i32,
-    /// Whether a per-tenant cache salt keeps its prompts apart from other tenants' prompts.
-    #[serde(default)]
-    pub isolate: bool,
+    /// `true` refuses requests whose engine cannot keep the tenant's cached prompts apart, and `false` shares the
+    /// cache. Default: with several tenants, prompts are kept apart as far as the engine allows.
+    pub isolate: Option<bool>,
     /// Whether the tenant may send the engine commands in `allow_paths`, which affect all tenants.
     #[serde(default)]
     pub allow_commands: bool,

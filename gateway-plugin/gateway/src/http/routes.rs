@@ -17,33 +17,22 @@ pub(crate) struct Endpoint {
     /// The text generation API, if the gateway can parse this endpoint's prompts.
     pub(crate) api: Option<Api>,
     pub(crate) work: Work,
-    pub(crate) salt: Salt,
     /// Whether the body is a multipart form rather than JSON.
     pub(crate) is_form: bool,
     /// Whether the body can refer to a stored response.
     pub(crate) can_continue: bool,
 }
 
-/// Whether engines honor the `cache_salt` field on an endpoint. Tenant isolation depends on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Salt {
-    Read,
-    ReadByVllm,
-    Ignored,
-}
-
 impl Endpoint {
     /// Looks up a request path. Unlisted paths are treated as administrative.
     pub(crate) fn from_path(path: &str) -> Self {
-        Self::from_known_path(&decoded(path))
-            .unwrap_or(Self::new(Work::Administration, Salt::Ignored))
+        Self::from_known_path(&decoded(path)).unwrap_or(Self::new(Work::Administration))
     }
 
-    const fn new(work: Work, salt: Salt) -> Self {
+    const fn new(work: Work) -> Self {
         Self {
             api: None,
             work,
-            salt,
             is_form: false,
             can_continue: false,
         }
@@ -54,17 +43,12 @@ impl Endpoint {
     ///
     /// `/server_info` and `/get_server_info` are deliberately omitted, because SGLang reveals its API keys there.
     fn from_known_path(path: &str) -> Option<Self> {
-        let info_endpoint = Self::new(Work::Information, Salt::Ignored);
-        let generation = Self::new(Work::Generation, Salt::Ignored);
+        let info_endpoint = Self::new(Work::Information);
+        let generation = Self::new(Work::Generation);
 
         if let Some(api) = Api::ALL.into_iter().find(|api| api.path() == path) {
             return Some(Self {
                 api: Some(api),
-                salt: if api == Api::Messages {
-                    Salt::ReadByVllm
-                } else {
-                    Salt::Read
-                },
                 can_continue: api == Api::Responses,
                 ..generation
             });
@@ -86,17 +70,22 @@ impl Endpoint {
                 can_continue: true,
                 ..generation
             },
-            "/v1/embeddings" | "/v1/classify" | "/v1/score" | "/v1/rerank" | "/v2/rerank"
-            | "/classify" | "/score" | "/rerank" | "/pooling" => {
-                Self::new(Work::Computation, Salt::ReadByVllm)
-            }
-            "/embed"
+            "/v1/embeddings"
+            | "/v1/classify"
+            | "/v1/score"
+            | "/v1/rerank"
+            | "/v2/rerank"
+            | "/classify"
+            | "/score"
+            | "/rerank"
+            | "/pooling"
+            | "/embed"
             | "/v2/embed"
             | "/encode"
             | "/generative_scoring"
             | "/v1/decisions"
             | "/v1/systemone"
-            | "/v1/moderations" => Self::new(Work::Computation, Salt::Ignored),
+            | "/v1/moderations" => Self::new(Work::Computation),
             "/v1/responses/render" | "/v1/responses/input_tokens" => Self {
                 can_continue: true,
                 ..info_endpoint
@@ -231,7 +220,7 @@ pub(crate) fn model_id(path: &str) -> Option<String> {
 }
 
 /// Percent-decodes a path, as engines do. Rules that matched the encoded form could be bypassed.
-fn decoded(path: &str) -> Cow<'_, str> {
+pub(crate) fn decoded(path: &str) -> Cow<'_, str> {
     percent_decode_str(without_slash(path)).decode_utf8_lossy()
 }
 

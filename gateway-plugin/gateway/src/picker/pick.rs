@@ -171,6 +171,7 @@ async fn parse_request(
     let rules = Rules {
         endpoint: Endpoint::from_path(&received.path),
         key: None,
+        isolation: None,
         is_multi_tenant: false,
         removes_transfers: !config.allows_transfer_fields,
         // Prefill workers make the body mandatory, which cannot be enforced if Envoy does not send it.
@@ -207,6 +208,7 @@ async fn parse_request(
         request,
         body,
         original_len,
+        ..
     } = request::prepare(context, &rules, &head, buffer).await?;
 
     // Envoy may already have sent Content-Length. The picker only removes fields, so pad with spaces to keep the

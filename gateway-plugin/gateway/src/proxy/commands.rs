@@ -72,6 +72,7 @@ pub(crate) async fn broadcast<B: From<String>>(
         is_administrative: true,
         upgrade: None,
         isolation: None,
+        protection: Default::default(),
     };
 
     // An engine's data-parallel ranks are separate workers with the same URL, and one request reaches all of them.

@@ -189,15 +189,20 @@ pub(super) async fn exchange(
     let failure = observer.failure();
     let failed = FailedAttempt::take(&mut observer, failure);
     let mut headers = headers::downstream(&head.headers);
+    let redactor = outgoing.protection.redact(&mut headers);
     let mut response = Response::new(match payload {
-        Payload::Ended(held) => ClientBody::whole(held),
+        Payload::Ended(held) => match redactor {
+            Some(mut redactor) => ClientBody::whole(redactor.redact(&held)),
+            None => ClientBody::whole(held),
+        },
         Payload::Body(held, body) => {
             // Keep-alives cannot be inserted into a body that has a Content-Length.
             let is_open_stream =
                 headers::is_event_stream(&headers) && body.size_hint().exact().is_none();
             let keep_alive = is_open_stream
                 .then(|| KeepAlive::for_request(dispatch.request().api, &outgoing.headers));
-            ClientBody::Relay(Relay::new(held, body, observer, silence, keep_alive))
+            let relay = Relay::new(held, body, observer, silence, keep_alive);
+            ClientBody::Relay(relay.redacted(redactor))
         }
         Payload::Upgraded { client, worker } => {
             websocket::add_headers(&mut headers);
@@ -236,7 +241,15 @@ async fn run_until_commit(
         response = upstream.send(request) => response.map_err(|failure| AttemptError::new(failure.fault, failure.detail)),
         () = prefill_failure(prefilled.as_deref_mut()) => Err(AttemptError::transfer(Fault::Transfer)),
     };
-    let (mut head, mut body) = response?.into_parts();
+    let mut response = response?;
+    if holding.is_repeatable
+        && let Some(request) = outgoing.request_without_salt(&worker, response.status())
+    {
+        let resent = Box::pin(upstream.send(request)).await;
+        response = resent.map_err(|failure| AttemptError::new(failure.fault, failure.detail))?;
+    }
+
+    let (mut head, mut body) = response.into_parts();
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         return complete_upgrade(head, outgoing, observer).await;
     }

@@ -4,8 +4,8 @@
 //! clients ─▶ forward ─▶ keys, upload, alias, request ─▶ Dispatch ─▶ exchange ─▶ worker
 //! clients ◀─────────────────── relay ◀── observer (reads a copy) ◀──────────────────┘
 //! ```
-//! Requests and responses pass through byte for byte, except for the edits in `alias`, `rules` and `prefill`. Requests
-//! never wait for the mesh, so a mesh failure cannot fail them (I11). Other modules handle the special cases:
+//! Requests and responses pass through byte for byte, except for the edits in `alias`, `rules`, `isolation` and `prefill`.
+//! Requests never wait for the mesh, so a mesh failure cannot fail them (I11). Other modules handle special cases:
 //!
 //! - `models` serves the model list, and `commands` broadcasts engine commands to all workers.
 //! - `keep_alive` keeps silent streams open, and `events` reports errors after a stream has started.
@@ -26,6 +26,7 @@ pub(crate) mod forward;
 mod frames;
 pub(crate) mod frontend;
 mod in_flight;
+pub(crate) mod isolation;
 mod keep_alive;
 pub(crate) mod models;
 pub(crate) mod observer;

@@ -1,12 +1,12 @@
 //! [`Outgoing`]: a sanitized client request, from which each attempt builds the HTTP request for its worker.
 
-use axum::http::header::AUTHORIZATION;
-use axum::http::{HeaderMap, Method, Request, StatusCode};
+use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use bytes::Bytes;
-use covey::WorkerSpec;
+use covey::{Role, WorkerSpec};
 use hyper::upgrade::OnUpgrade;
 
-use super::rules::Rules;
+use super::isolation::{Isolation, Protection};
 use super::websocket;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
@@ -26,11 +26,60 @@ pub(super) struct Outgoing {
     pub(super) is_administrative: bool,
     /// For a WebSocket handshake, resolves to the client's connection after the upgrade.
     pub(super) upgrade: Option<OnUpgrade>,
-    /// The request's rules, if its tenant is isolated and the worker must therefore honor the cache salt.
-    pub(super) isolation: Option<Rules>,
+    /// `None` if the tenant shares the cache, or if [`Self::protected`] has applied the isolation.
+    pub(super) isolation: Option<Box<Isolation>>,
+    /// How the current attempt is isolated.
+    pub(super) protection: Protection,
 }
 
 impl Outgoing {
+    /// Returns the request for one attempt of an isolated tenant, at a worker that has `role` in it.
+    pub(super) fn protected(&self, mut protection: Protection, role: Role) -> Box<Self> {
+        let mut headers = self.headers.clone();
+        if protection.redacts {
+            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        }
+
+        let body = match &self.body {
+            // The bodies for both workers of a KV transfer are derived from this one, so it must be in one piece.
+            Upload::Whole(bytes) if role == Role::Decode => {
+                protection.may_be_rejected = false;
+                Upload::Whole(match protection.edit.take() {
+                    Some(edit) => edit.pieces(bytes).concat().into(),
+                    None => bytes.clone(),
+                })
+            }
+            Upload::Whole(bytes) => Upload::Whole(bytes.clone()),
+            Upload::Streamed(body) => Upload::Streamed(body.clone()),
+        };
+
+        Box::new(Self {
+            method: self.method.clone(),
+            path: self.path.clone(),
+            headers,
+            body,
+            upgrade: self.upgrade.clone(),
+            isolation: None,
+            protection,
+            ..*self
+        })
+    }
+
+    /// Returns the request without its cache salt, if a response with `status` may be a rejection of that field.
+    pub(super) fn request_without_salt(
+        &self,
+        worker: &WorkerSpec,
+        status: StatusCode,
+    ) -> Option<Request<WorkerBody>> {
+        let Upload::Whole(bytes) = &self.body else {
+            return None;
+        };
+        if !self.protection.may_be_rejected || status != StatusCode::BAD_REQUEST {
+            return None;
+        }
+        self.request(worker, Some(vec![bytes.clone()])).ok()
+    }
+
     /// Returns whether the whole body is still available for a retry.
     pub(super) fn is_replayable(&self) -> bool {
         match &self.body {
@@ -69,7 +118,10 @@ impl Outgoing {
     ) -> Result<Request<WorkerBody>, Fault> {
         let mut request = Request::new(match (body, &self.body) {
             (Some(chunks), _) => WorkerBody::whole(chunks),
-            (None, Upload::Whole(bytes)) => WorkerBody::whole([bytes.clone()]),
+            (None, Upload::Whole(bytes)) => match &self.protection.edit {
+                Some(edit) => WorkerBody::whole(edit.clone().pieces(bytes)),
+                None => WorkerBody::whole([bytes.clone()]),
+            },
             (None, Upload::Streamed(body)) => WorkerBody::Streamed(body.clone()),
         });
         request.method_mut().clone_from(&self.method);

@@ -1,5 +1,6 @@
 //! [`Relay`] streams a worker's response body to the client unchanged, while an [`Observer`] parses it for the router.
-//! When the worker is silent, the relay inserts keep-alives between complete events.
+//! When the worker is silent, the relay inserts keep-alives between complete events. If the engine cannot isolate the
+//! tenant, a [`Redactor`] removes the cached tokens, after the observer has seen them.
 //!
 //! If the client disconnects, the relay is dropped. That closes the worker connection, and the engine stops generating.
 //!
@@ -15,6 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_prompt::Redactor;
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::task::coop;
@@ -47,6 +49,8 @@ struct State {
     token_timeout: Option<(Duration, Timer)>,
     /// `None` if this response gets no keep-alives.
     keep_alive: Option<KeepAliveTimer>,
+    /// `None` if the body is relayed unchanged.
+    redactor: Option<Box<Redactor>>,
     source: Source,
     /// Segments that have been read and observed, but not yet sent to the client.
     buffered: VecDeque<Vec<u8>>,
@@ -109,6 +113,7 @@ impl Relay {
             incoming,
             observer,
             silence,
+            redactor: None,
             source,
             buffered_bytes,
             buffered,
@@ -118,6 +123,12 @@ impl Relay {
             timer: Timer::default(),
         }));
         Self(state)
+    }
+
+    /// Passes the whole body through `redactor`, if there is one.
+    pub(super) fn redacted(self, redactor: Option<Box<Redactor>>) -> Self {
+        self.0.lock().redactor = redactor;
+        self
     }
 
     /// Registers this body with the current task's supervisor. This is separate from `new`, because a failed attempt's
@@ -131,7 +142,13 @@ impl Relay {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let mut state = self.0.lock();
-        let frame = state.poll_frame(cx);
+        let mut frame = state.poll_frame(cx);
+        if let Some(redactor) = &mut state.redactor
+            && let Poll::Ready(Some(Ok(frame))) = &mut frame
+            && let Some(data) = frame.data_mut()
+        {
+            *data = redactor.redact(data).into();
+        }
         state.is_consumer_waiting = frame.is_pending();
         state.unread_since = None;
         frame
@@ -144,6 +161,9 @@ impl Relay {
 
     pub(crate) fn size_hint(&self) -> SizeHint {
         let state = self.0.lock();
+        if state.redactor.is_some() {
+            return SizeHint::default();
+        }
         let Some(remaining) = state.incoming.size_hint().exact() else {
             return SizeHint::default();
         };

@@ -1,21 +1,22 @@
 //! Builds the router's [`Request`] from an HTTP request, for both the proxy and the picker.
 //!
-//! Model aliases and the security [`Rules`] are applied first, so the router sees exactly the body that the worker will
-//! receive. A *stored response* is one that an engine keeps for the Responses API. Requests that refer to one must be
-//! routed to that engine.
+//! Model aliases and the security [`Rules`] are applied first, so the router sees the body that the worker will
+//! receive, except for the cache salt that [`Isolation`] adds to each attempt. A *stored response* is one that an engine
+//! keeps for the Responses API. Requests that refer to one must be routed to that engine.
 
 use std::sync::Arc;
 
 use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, Method};
 use bytes::Bytes;
-use covey::{Request, Work};
-use covey_prompt::Object;
-use covey_router::{Router, session};
+use covey::{Api, Request, Work};
+use covey_prompt::{Object, Preparation};
+use covey_router::session;
 
 use super::alias;
 use super::context::RequestContext;
 use super::frontend::Frontend;
+use super::isolation::Isolation;
 use super::rules::{Checked, Rules, has_foreign_charset};
 use crate::config::ApiKey;
 use crate::http::fault::Fault;
@@ -43,6 +44,8 @@ pub(crate) struct Prepared {
     pub(crate) body: Bytes,
     /// The body's length before the rules edited it, or `None` if they left it unchanged.
     pub(crate) original_len: Option<usize>,
+    /// The request's isolation, with the edits that it has planned for `body`.
+    pub(crate) isolation: Option<Isolation>,
 }
 
 /// Sanitizes and parses a fully buffered body, on another thread if that is expensive.
@@ -69,7 +72,7 @@ pub(crate) async fn prepare(
         let frontend = Arc::clone(&context.frontend);
         let rules = rules.clone();
         let record = Arc::clone(&context.record);
-        move || edit_and_parse(&frontend, &rules, &record, buffer)
+        move || edit_and_parse(&frontend, rules, &record, buffer)
     };
     let (mut prepared, checked) = context
         .read_body(rules.endpoint.api, body_bytes, work)
@@ -82,7 +85,7 @@ pub(crate) async fn prepare(
 /// The CPU-bound part of [`prepare`]: resolves the alias, applies the rules, and has the router hash the prompt.
 fn edit_and_parse(
     frontend: &Frontend,
-    rules: &Rules,
+    rules: Rules,
     record: &RequestRecord,
     mut buffer: Buffer,
 ) -> Result<(Prepared, Checked), Fault> {
@@ -92,13 +95,13 @@ fn edit_and_parse(
     let object = Object::parse(&buffer.bytes);
     let mut checked = rules.check(&buffer.bytes, object.as_ref())?;
 
-    // The router reuses the parsed object, unless an edit invalidates it.
+    // The parsed object is reused below, so an edit must replace it.
     let mut original_len = None;
     let object = if let Some(edit) = checked.edit.take() {
         drop(object);
         original_len = Some(buffer.bytes.len());
         edit.apply(&mut buffer.bytes);
-        None
+        Object::parse(&buffer.bytes)
     } else {
         object
     };
@@ -108,15 +111,47 @@ fn edit_and_parse(
     if let Some(api) = api {
         record.sample_body(api, &buffer.bytes, router.clock().now().as_micros());
     }
-    let request = router.read_parsed(api, &buffer.bytes, object.as_ref());
+    let mut isolation = rules.isolation;
+    let request = read(
+        frontend,
+        api,
+        &buffer.bytes,
+        object.as_ref(),
+        isolation.as_mut().zip(rules.key.as_deref()),
+    );
     drop(object);
 
     let prepared = Prepared {
         request,
         body: buffer.freeze(),
         original_len,
+        isolation,
     };
     Ok((prepared, checked))
+}
+
+/// Has the router hash a prompt, with the cache salt of the tenant if that is isolated.
+fn read(
+    frontend: &Frontend,
+    api: Option<Api>,
+    body: &[u8],
+    object: Option<&Object<'_>>,
+    isolated: Option<(&mut Isolation, &ApiKey)>,
+) -> Request {
+    let router = &frontend.router;
+    let mut preparation = Preparation {
+        object,
+        cache_salt: None,
+    };
+    let Some((isolation, key)) = isolated else {
+        return router.read_prepared(api, body, preparation);
+    };
+
+    let salt = isolation.plan(key, object);
+    preparation.cache_salt = Some(&salt);
+    let mut request = router.read_prepared(api, body, preparation);
+    isolation.adapt_lookup(router, &mut request);
+    request
 }
 
 /// Builds a request from the first bytes of a body that could not be buffered.
@@ -134,7 +169,15 @@ pub(crate) fn from_prefix(
         return Err(Fault::Overloaded);
     }
 
-    let mut request = context.frontend.router.read(rules.endpoint.api, prefix);
+    let mut isolation = rules.isolation.clone();
+    let isolated = isolation.as_mut().zip(rules.key.as_deref());
+    let mut request = read(
+        &context.frontend,
+        rules.endpoint.api,
+        prefix,
+        None,
+        isolated,
+    );
     finish_and_authorize(&mut request, context, rules, head, Checked::default())?;
     Ok(request)
 }
@@ -182,7 +225,9 @@ fn finish_and_authorize(
     request.stored_response = request.stored_response.take().or(checked.previous_response);
     apply_head(request, head, rules.endpoint.work);
 
-    if rules.ignores_salt(|| engine(&context.frontend.router, request)) {
+    if let Some(isolation) = &rules.isolation
+        && isolation.is_refused(&context.frontend.router, request)
+    {
         return Err(Fault::NotIsolated);
     }
 
@@ -233,19 +278,6 @@ fn allows_model(key: &ApiKey, context: &RequestContext, request: &Request) -> bo
     requested.is_some_and(allows) || resolved.is_some_and(|model| allows(&model.card().id()))
 }
 
-/// Returns the engine type to assume when checking cache salt support, or `None` if the model has no workers.
-fn engine(router: &Router, request: &Request) -> Option<&'static covey_router::engine::EngineKind> {
-    let fleet = router.fleet_snapshot();
-    let model = fleet.models().find(request.model.as_deref())?;
-
-    // Any worker in a mixed pool could get the request, so assume the worst: an engine that ignores the salt.
-    let mut kinds = fleet
-        .resolve(model.workers())
-        .map(|worker| worker.description().engine);
-    let unsalted = kinds.find(|kind| !kind.reads_cache_salt);
-    (!model.workers().is_empty()).then(|| unsalted.unwrap_or(model.pool().engine()))
-}
-
 /// Fills in what the method, path and headers say about a request. Headers take precedence over the body.
 fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
     request.session = session(head.headers, head.session_header).or(request.session);
@@ -272,7 +304,7 @@ fn apply_head(request: &mut Request, head: &Head<'_>, work: Work) {
 #[cfg(test)]
 mod tests {
     use covey::Config;
-    use covey_router::Clock;
+    use covey_router::{Clock, Router};
     use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | there are API keys | exceed its priority, or abort or overwrite another request by reusing its ID |
 //! | its key has a model allowlist | reach another model or LoRA adapter |
-//! | its tenant is isolated | share cached prompts with other tenants; the gateway sets a per-tenant `cache_salt` |
+//! | its tenant is isolated | share cached prompts with other tenants; see [`Isolation`] |
 //! | `engines.allow_transfer_fields` is off | make an engine fetch KV blocks from any host (SSRF), or swap the prompt |
 //!
 //! The rules fail closed: if one needs a body that the gateway cannot parse, the request is rejected. A gateway with
@@ -17,14 +17,14 @@ use std::sync::Arc;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use covey::{Api, Work};
-use covey_prompt::{Edit, EngineDialect, Object};
-use covey_router::engine::EngineKind;
+use covey_prompt::{Edit, Object};
 use memchr::memmem::find;
 
+use super::isolation::Isolation;
 use crate::config::ApiKey;
 use crate::http::fault::Fault;
 use crate::http::headers::{PRIORITY, REQUEST_ID};
-use crate::http::routes::{Endpoint, Salt};
+use crate::http::routes::Endpoint;
 
 /// Fields that control KV transfers between engines.
 const TRANSFER_FIELDS: [&str; 15] = [
@@ -77,6 +77,8 @@ const NESTED_PATHS: [&[&str]; 3] = [
 pub(crate) struct Rules {
     pub(crate) endpoint: Endpoint,
     pub(crate) key: Option<Arc<ApiKey>>,
+    /// `None` if the request shares the cache with all other tenants.
+    pub(crate) isolation: Option<Isolation>,
     /// Whether the gateway has more than one API key.
     pub(crate) is_multi_tenant: bool,
     /// Whether KV transfer fields and headers are removed.
@@ -140,7 +142,10 @@ impl Rules {
         };
         let has_key = self.key.is_some();
 
-        let needs_salt = self.isolated_key().is_some();
+        let needs_salt = self
+            .isolation
+            .as_ref()
+            .is_some_and(|isolation| isolation.is_required);
         let may_select_model = self.has_model_allowlist() && !is_form && !prefix.is_empty();
         let may_continue_response = has_key && can_continue;
         let may_affect_other_tenants =
@@ -219,11 +224,6 @@ impl Rules {
             let value = (allowed != 0).then(|| allowed.to_string());
             changes.push(("priority", value));
         }
-        if let Some(key) = self.isolated_key() {
-            // Mix in the client's salt, so that it can still partition the cache within the tenant.
-            let salt = key.cache_salt(object.get("cache_salt").filter(|json| *json != b"null"));
-            changes.push(("cache_salt", Some(format!("\"{salt}\""))));
-        }
 
         let previous_response = if self.endpoint.can_continue {
             object.string("previous_response_id")
@@ -237,24 +237,6 @@ impl Rules {
         })
     }
 
-    /// Returns whether the request needs a cache salt that its engine would ignore. `engine` returns `None` if the
-    /// engine type is unknown.
-    pub(crate) fn ignores_salt(
-        &self,
-        engine: impl FnOnce() -> Option<&'static EngineKind>,
-    ) -> bool {
-        if self.isolated_key().is_none() {
-            return false;
-        }
-
-        match self.endpoint.salt {
-            Salt::Read => engine().is_some_and(|kind| !kind.reads_cache_salt),
-            Salt::ReadByVllm => engine()
-                .is_none_or(|kind| !kind.reads_cache_salt || kind.dialect != EngineDialect::Vllm),
-            Salt::Ignored => true,
-        }
-    }
-
     /// Returns whether a WebSocket would evade a rule, because the gateway does not read its messages.
     pub(crate) fn forbids_websockets(&self) -> bool {
         self.key
@@ -264,14 +246,6 @@ impl Rules {
 
     fn has_model_allowlist(&self) -> bool {
         self.key.as_ref().is_some_and(|key| key.models.is_some())
-    }
-
-    /// Returns the API key if its tenant is isolated and the request uses the KV cache, and thus needs a cache salt.
-    pub(super) fn isolated_key(&self) -> Option<&ApiKey> {
-        let uses_cache = matches!(self.endpoint.work, Work::Generation | Work::Computation);
-        self.key
-            .as_deref()
-            .filter(|key| key.is_isolated && uses_cache)
     }
 
     /// Returns whether the nested object at `path` has a restricted field. Only top-level fields can be edited, so such

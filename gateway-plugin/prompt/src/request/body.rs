@@ -39,13 +39,15 @@ macro_rules! fields {
             $(pub(super) $field: Json<'a>,)*
             /// Whether the object's closing brace was found. A truncated body has none.
             pub(super) is_complete: bool,
+            /// Whether the gateway has set `cache_salt`, and the client has not.
+            pub(super) has_only_tenant_salt: bool,
         }
 
         impl<'a> $name<'a> {
             pub(super) fn read(body: Json<'a>) -> Self {
                 let mut members = body.members();
                 let [$($field),*] = members.select(&[$(stringify!($field)),*]);
-                Self { $($field,)* is_complete: members.is_closed() }
+                Self { $($field,)* is_complete: members.is_closed(), has_only_tenant_salt: false }
             }
         }
     };

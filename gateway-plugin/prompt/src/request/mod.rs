@@ -165,9 +165,27 @@ impl Request {
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         now_us: &dyn Fn() -> u64,
     ) -> Self {
-        let request = match api {
-            Some(api) => Self::read_generation(api, body, &Document::scan(body), format_of, now_us),
-            None => {
+        Self::read_with(api, body, Preparation::default(), format_of, now_us)
+    }
+
+    /// Like [`Self::read`], for a body that the caller has prepared.
+    #[doc(hidden)]
+    pub fn read_with<'f>(
+        api: Option<Api>,
+        body: &[u8],
+        preparation: Preparation<'_>,
+        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
+        now_us: &dyn Fn() -> u64,
+    ) -> Self {
+        let salt = preparation.cache_salt;
+        let request = match (api, preparation.object) {
+            (Some(api), Some(object)) => {
+                Self::read_generation(api, object.body, &object.document, salt, format_of, now_us)
+            }
+            (Some(api), None) => {
+                Self::read_generation(api, body, &Document::scan(body), salt, format_of, now_us)
+            }
+            (None, _) => {
                 let model = model_name(body);
                 let prompt = Prompt::unhashed(&format_of(model.as_deref()));
                 Self::new(None, model, prompt)
@@ -175,18 +193,6 @@ impl Request {
         };
 
         request.with_estimates(body)
-    }
-
-    /// Like [`Self::read`], but reuses the structural index of `object`, which saves one pass over the body.
-    #[doc(hidden)]
-    pub fn read_object<'f>(
-        api: Api,
-        object: &Object<'_>,
-        format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
-        now_us: &dyn Fn() -> u64,
-    ) -> Self {
-        Self::read_generation(api, object.body, &object.document, format_of, now_us)
-            .with_estimates(object.body)
     }
 
     /// Estimates the input tokens from the raw body if the prompt could not be hashed.
@@ -214,10 +220,16 @@ impl Request {
         api: Api,
         bytes: &[u8],
         document: &Document<'_>,
+        cache_salt: Option<&str>,
         format_of: impl Fn(Option<&str>) -> Cow<'f, PromptFormat>,
         now_us: &dyn Fn() -> u64,
     ) -> Self {
-        let body = Body::parse(api, document.root());
+        let salt = cache_salt.map(|json| Document::scan(json.as_bytes()));
+        let mut body = Body::parse(api, document.root());
+        if let Some(salt) = &salt {
+            body.has_only_tenant_salt = body.cache_salt.is_empty();
+            body.cache_salt = salt.root();
+        }
 
         // SGLang's native API has no model field. Route by the LoRA adapter instead, since only some workers may have
         // it.
@@ -313,6 +325,15 @@ impl Request {
         }
         self.prompt.token_count()
     }
+}
+
+/// What the caller has already done with a request body.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Preparation<'a> {
+    /// The parsed body, which saves one pass over it.
+    pub object: Option<&'a Object<'a>>,
+    /// The tenant's cache salt as a JSON string. The prompt is hashed as if this were the body's `cache_salt`.
+    pub cache_salt: Option<&'a str>,
 }
 
 /// The party that rate limits and fair queueing apply to. A tenant usually corresponds to one API key.

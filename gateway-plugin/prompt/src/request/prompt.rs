@@ -70,6 +70,8 @@ pub struct Prompt {
     /// The engine key of a text prompt, or `None` if the engine's tokens are unknown.
     tokenized: Option<RequestKey>,
     form: Form,
+    /// Whether the hashes include a cache salt that the engine does not receive, so that no KV event can match them.
+    ignores_kv_events: bool,
     /// The request class, for the self-check against KV events.
     pub kind: RequestKind,
     /// The size of the media placeholders in the text view, at four bytes per estimated token.
@@ -168,7 +170,9 @@ impl Prompt {
         };
         prompt.hashing_us = now_us() - start_us;
 
-        if !scope.is_plain() || !body.extra_key.is_empty() {
+        // A tenant's salt is on all its requests. As one kind, they would all fail the self-check together.
+        let is_plain = scope.is_plain() || (body.has_only_tenant_salt && scope.adapter.is_none());
+        if !is_plain || !body.extra_key.is_empty() {
             prompt.kind = RequestKind::Salted;
         }
         if matches!(prompt.form, Form::Text(_)) {
@@ -257,6 +261,7 @@ impl Prompt {
         Self {
             key,
             tokenized: None,
+            ignores_kv_events: false,
             form,
             kind,
             media_bytes: 0,
@@ -293,8 +298,17 @@ impl Prompt {
         matches!(self.form, Form::Text(_))
     }
 
-    /// Returns the hashes that identify the prompt's blocks in KV events, or `None` if the engine's tokens are unknown.
+    /// Makes the router match the prompt by placements alone, because the engine does not receive its cache salt.
+    pub const fn ignore_kv_events(&mut self) {
+        self.ignores_kv_events = true;
+    }
+
+    /// Returns the hashes that identify the prompt's blocks in KV events, or `None` if these hashes are unknown.
     pub fn engine_key(&self) -> Option<&RequestKey> {
+        if self.ignores_kv_events {
+            return None;
+        }
+
         match self.form {
             Form::Text(_) => self.tokenized.as_ref(),
             Form::Ids(_) if self.key.keyspace().unit == Unit::Tokens => Some(&self.key),
@@ -308,7 +322,7 @@ impl Prompt {
         if self.is_exact() {
             return Some(self.tokens());
         }
-        self.engine_key().map(|key| key.length().units())
+        self.tokenized.as_ref().map(|key| key.length().units())
     }
 
     /// Returns whether the client sent the exact token IDs. Only then is the engine certain to count the same length.

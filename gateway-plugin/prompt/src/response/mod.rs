@@ -18,6 +18,7 @@ mod generation;
 mod items;
 mod json_scanner;
 mod meter;
+mod redactor;
 mod sse_splitter;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ use self::framing::Framing;
 use self::generation::Generation;
 pub use self::meter::TokenCounts;
 use self::meter::TokenMeter;
+pub use self::redactor::Redactor;
 use self::sse_splitter::{SsePart, SseSplitter};
 use crate::request::json::has_small_tree;
 use crate::request::{Api, Completion, Request, Work};

@@ -12,7 +12,6 @@ use super::{Advice, EngineKind};
 /// [llama.cpp](https://github.com/ggml-org/llama.cpp/blob/b9222/tools/server/README.md).
 pub static LLAMA_CPP: EngineKind = EngineKind {
     name: "llama.cpp",
-    reads_cache_salt: false,
     owners: &["llamacpp"],
     // `n_ctx` is the context length of one slot. `n_ctx_train` is the model's, which can be larger.
     context_fields: &["/meta/n_ctx"],

@@ -14,6 +14,7 @@ mod model_card;
 mod model_list;
 mod ollama;
 mod report;
+mod salt;
 mod server_info;
 mod sglang;
 mod tensorrt_llm;
@@ -36,6 +37,7 @@ pub use self::model_card::{ANY_MODEL, ModelCard};
 pub use self::model_list::ModelList;
 pub use self::ollama::OLLAMA;
 pub use self::report::{Deferred, Hits, Report, Requests};
+pub use self::salt::SaltSupport;
 pub use self::server_info::{InfoRoute, Purpose, ServerInfo};
 pub use self::sglang::SGLANG;
 pub use self::tensorrt_llm::TENSORRT_LLM;
@@ -49,8 +51,10 @@ pub struct EngineKind {
     pub name: &'static str,
     /// How the engine renders a chat into tokens. This matters only for KV events.
     pub dialect: EngineDialect,
-    /// Whether the `cache_salt` field partitions the engine's prefix cache.
-    pub reads_cache_salt: bool,
+    /// The paths on which the `cache_salt` field partitions the engine's prefix cache.
+    salted_paths: &'static [&'static str],
+    /// The paths on which salt support is [uncertain](SaltSupport::Uncertain).
+    maybe_salted_paths: &'static [&'static str],
     /// The `owned_by` values in `/v1/models` that identify the engine.
     owners: &'static [&'static str],
     /// JSON pointers to the context length in a `/v1/models` entry.
@@ -114,7 +118,8 @@ impl EngineKind {
     const DEFAULT: Self = Self {
         name: "unknown",
         dialect: EngineDialect::Vllm,
-        reads_cache_salt: true,
+        salted_paths: &[],
+        maybe_salted_paths: &[],
         owners: &[],
         context_fields: &["/context_length", "/max_context_length", "/context_window"],
         model_aliases: |_| Vec::new(),
@@ -142,6 +147,26 @@ impl EngineKind {
     #[must_use]
     pub fn is_version_of(&self, other: &Self) -> bool {
         self.owners == other.owners
+    }
+
+    /// Returns what the engine does with a cache salt in a request for `path`.
+    #[must_use]
+    pub fn salt_support(&self, path: &str) -> SaltSupport {
+        if self.salted_paths.contains(&path) {
+            SaltSupport::Honored
+        } else if self.maybe_salted_paths.contains(&path) {
+            SaltSupport::Uncertain
+        } else {
+            SaltSupport::Absent
+        }
+    }
+
+    /// Returns whether another version of this engine treats a cache salt on `path` differently.
+    pub(crate) fn salt_depends_on_version(&self, path: &str) -> bool {
+        let mut versions = Self::ALL
+            .into_iter()
+            .filter(|kind| self.is_version_of(kind));
+        versions.any(|kind| kind.salt_support(path) != self.salt_support(path))
     }
 
     /// Returns the routes at which an engine of this kind may describe itself. For [`OTHER`], these are all routes,

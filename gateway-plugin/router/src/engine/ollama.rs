@@ -8,7 +8,6 @@ use super::{Advice, EngineKind};
 /// [Ollama](https://github.com/ollama/ollama/blob/v0.24.0/docs/api/openai-compatibility.mdx).
 pub static OLLAMA: EngineKind = EngineKind {
     name: "Ollama",
-    reads_cache_salt: false,
     // Ollama's default model namespace. If no model uses it, `/api/version` still identifies the engine.
     owners: &["library"],
     model_aliases: without_default_tag,

@@ -13,6 +13,14 @@ use super::{Advice, EngineKind};
 pub static SGLANG: EngineKind = EngineKind {
     name: "SGLang",
     dialect: EngineDialect::Sglang,
+    // See the uses of `cache_salt` in https://github.com/sgl-project/sglang/tree/v1.0.1/python/sglang/srt/entrypoints
+    salted_paths: &[
+        "/v1/chat/completions",
+        "/v1/completions",
+        "/v1/responses",
+        "/v1/messages",
+        "/generate",
+    ],
     owners: &["sglang"],
     context_fields: &["/max_model_len"],
     // Older versions have only `/get_server_info`.
@@ -33,6 +41,13 @@ pub static SGLANG: EngineKind = EngineKind {
 pub(super) static LEGACY_SGLANG: EngineKind = EngineKind {
     name: "SGLang 0.x",
     dialect: EngineDialect::LegacySglang,
+    // Up to 0.5.23, `entrypoints/anthropic/protocol.py` has no `cache_salt`.
+    salted_paths: &[
+        "/v1/chat/completions",
+        "/v1/completions",
+        "/v1/responses",
+        "/generate",
+    ],
     ..SGLANG
 };
 

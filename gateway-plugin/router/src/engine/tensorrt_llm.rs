@@ -6,6 +6,10 @@ use super::{Advice, EngineKind, OTHER};
 /// [TensorRT-LLM](https://github.com/NVIDIA/TensorRT-LLM).
 pub static TENSORRT_LLM: EngineKind = EngineKind {
     name: "TensorRT-LLM",
+    // Only `openai_chat` passes the salt on. A gpt-oss model uses `chat_harmony` instead, and the served name need not
+    // reveal the model. All other APIs reject the field, and so does chat before version 1.1. See
+    // https://github.com/NVIDIA/TensorRT-LLM/blob/v1.3.0rc4/tensorrt_llm/serve/openai_server.py
+    maybe_salted_paths: &["/v1/chat/completions"],
     owners: &["tensorrt_llm"],
     metrics: Some(("trtllm_", read_sample)),
     // `/metrics` returns iteration statistics as JSON.

@@ -15,6 +15,26 @@ use super::{Advice, EngineKind};
 /// [vLLM](https://github.com/vllm-project/vllm/tree/v0.32.0).
 pub static VLLM: EngineKind = EngineKind {
     name: "vLLM",
+    // See the uses of `cache_salt` in https://github.com/vllm-project/vllm/tree/v0.36.0/vllm/entrypoints
+    salted_paths: &[
+        "/v1/chat/completions",
+        "/v1/chat/completions/batch",
+        "/v1/completions",
+        "/v1/responses",
+        "/v1/messages",
+        "/inference/v1/generate",
+        "/generative_scoring",
+        "/v1/systemone",
+        "/v1/embeddings",
+        "/v1/classify",
+        "/v1/score",
+        "/v1/rerank",
+        "/v2/rerank",
+        "/classify",
+        "/score",
+        "/rerank",
+        "/pooling",
+    ],
     owners: &["vllm", "vllm-frontend-rs"],
     context_fields: &["/max_model_len"],
     info_routes: &[InfoRoute {

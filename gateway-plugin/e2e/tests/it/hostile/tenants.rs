@@ -156,10 +156,12 @@ async fn a_stored_response_belongs_to_its_key_on_every_gateway_and_does_not_expi
 #[tokio::test(flavor = "multi_thread")]
 async fn an_isolated_key_has_its_own_salt_whatever_its_body_is() {
     let worker = idle_worker().await;
+    worker.state().dialect = Dialect::Vllm;
+    worker.state().names = vec![MODEL];
     let start = async || {
         Tenants::with_keys(
             &[&worker],
-            [", isolate = true", ""],
+            [", isolate = true", ", isolate = false"],
             &["limits.body_memory = '1MiB'"],
         )
         .await
@@ -180,7 +182,7 @@ async fn an_isolated_key_has_its_own_salt_whatever_its_body_is() {
         "/v1/completions",
         "/v1/responses",
         "/v1/messages",
-        "/generate",
+        "/inference/v1/generate",
         "/v1/embeddings",
     ] {
         let nulls = r#""cache_salt":"x","cache_s\u0061lt":null"#;
@@ -226,24 +228,6 @@ async fn an_isolated_key_has_its_own_salt_whatever_its_body_is() {
         assert_eq!(status_of(request).await, expected);
     }
     assert_eq!(posts(&worker).len(), before);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_isolated_key_cannot_use_an_api_whose_engine_ignores_salts() {
-    let engine = FakeWorker::serving(MODEL).await;
-    engine.state().dialect = Dialect::Sglang;
-    let gateway = Tenants::with_keys(&[&engine], [", isolate = true", ""], &[]).await;
-    until_described(&engine).await;
-    let body = || chat_with(r#""max_tokens":1"#);
-    assert_eq!(status_of(gateway.post(A, CHAT, body())).await, 200);
-    assert_eq!(
-        status_of(gateway.post(A, "/v1/messages", body())).await,
-        403
-    );
-    assert_ne!(
-        status_of(gateway.post(B, "/v1/messages", body())).await,
-        403
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
