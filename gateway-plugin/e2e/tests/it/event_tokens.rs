@@ -18,7 +18,7 @@ struct Setup {
     tokenizer: Tokenizer,
     blocks: usize,
 
-    _engines: Vec<FakeWorker>,
+    engines: Vec<FakeWorker>,
 }
 
 fn model(template: &str) -> TempDir {
@@ -58,7 +58,7 @@ impl Setup {
             tokenizer: Tokenizer::load(model.path(), TokenizerOptions::default()).expect("loads"),
             blocks: 0,
 
-            _engines: engines,
+            engines,
         }
     }
 
@@ -179,6 +179,37 @@ async fn the_adapter_in_the_extra_keys_of_vllm_does_not_hide_its_blocks() {
     let salted = json!({"cache_salt": "s"});
     assert_eq!(setup.predicted("a", &text(1), salted.clone()).await, 0);
     assert_eq!(setup.predicted("sql", &text(1), salted).await, stored);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_finds_only_the_blocks_with_the_salt_that_the_gateway_gave_it() {
+    let mut setup = Setup::start(Dialect::Vllm).await;
+    let path = setup.gateway.dir.path().join("covey.toml");
+    let mut config = std::fs::read_to_string(&path).expect("a file");
+    for name in ["a", "b"] {
+        std::fs::write(path.with_file_name(name), name.repeat(16)).expect("written");
+        config += &format!("[[keys]]\nname = '{name}'\nfile = '{name}'\n");
+    }
+    std::fs::write(&path, config).expect("written");
+    assert_eq!(status_of(setup.gateway.admin_post("/reload")).await, 200);
+
+    let predicted_for = async |setup: &Setup, name: &str, number| {
+        let chat = json!({"model": "a", "messages": [{"role": "user", "content": text(number)}]});
+        let request = setup.gateway.post(CHAT).bearer_auth(name.repeat(16));
+        predicted(&response_of(request.json(&chat)).await)
+    };
+    predicted_for(&setup, "a", 1).await;
+    let sent = setup.engines[0].requests().pop().expect("a request");
+    let sent: Value = serde_json::from_slice(&sent.body).expect("JSON");
+
+    let fields = |blocks| {
+        let mut keys = vec![Value::Null; blocks];
+        keys[0] = json!([sent["cache_salt"]]);
+        json!({"extra_keys": keys})
+    };
+    let stored = setup.store(&format!("null{}", text(2)), fields).await;
+    assert_eq!(predicted_for(&setup, "b", 2).await, 0);
+    assert_eq!(predicted_for(&setup, "a", 2).await, stored);
 }
 
 #[tokio::test(flavor = "multi_thread")]

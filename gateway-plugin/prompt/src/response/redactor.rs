@@ -248,13 +248,14 @@ impl JsonFilter {
     }
 
     fn continue_key(&mut self, data: &[u8], out: &mut Vec<u8>) -> usize {
-        let length = self.continue_string(data);
+        let room = HELD_BYTES_MAX - self.held.len();
+        let length = self.continue_string(&data[..data.len().min(room)]);
         self.held.extend_from_slice(&data[..length]);
 
         if self.string == StringState::Outside {
             self.action = Action::for_member(&self.held[1..self.held.len() - 1]);
             self.state = State::BeforeValue;
-        } else if self.held.len() > HELD_BYTES_MAX {
+        } else if self.held.len() == HELD_BYTES_MAX {
             // The rest of the key is copied like a string value.
             self.action = Action::Keep;
             self.state = State::Value { depth: 0 };

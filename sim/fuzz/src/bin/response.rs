@@ -5,7 +5,7 @@
 
 use covey::Api;
 use covey_fuzz::{MEMORY_BYTES_MAX, join, split, with_case, with_memory_limit, write_seeds};
-use covey_prompt::{CompletionForm, Output};
+use covey_prompt::{CompletionForm, Output, Redactor};
 use libfuzzer_sys::fuzz_target;
 
 const EVENTS: [&str; 15] = [
@@ -58,10 +58,21 @@ fn event_stream(events: &[&str]) -> Vec<u8> {
     join(&pieces)
 }
 
+/// Redacts the body both piece by piece and as a whole, and compares the results.
+fn check_redaction(pieces: &[&[u8]]) {
+    let mut redactor = Redactor::default();
+    let redacted: Vec<_> = pieces.iter().map(|piece| redactor.redact(piece)).collect();
+    assert_eq!(
+        redacted.concat(),
+        Redactor::default().redact(&pieces.concat())
+    );
+}
+
 /// Parses the body both piece by piece and as a whole, and compares the results.
 fn check(input: &[u8]) {
     let [case, rest @ ..] = input else { return };
     let pieces: Vec<_> = split(rest).collect();
+    check_redaction(&pieces);
 
     let api = Api::ALL[usize::from(*case) % Api::ALL.len()];
     let mut output = Output::for_api(api);
