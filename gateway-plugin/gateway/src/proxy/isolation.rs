@@ -185,7 +185,7 @@ impl Isolation {
 
         let mut worst = SaltSupport::Honored;
         for worker in fleet.resolve(model.workers()) {
-            if role.is_some_and(|role| worker.role() != role) {
+            if role.is_some_and(|role| worker.spec().role != role) {
                 continue;
             }
             let support = worker.salt_support(&self.path);

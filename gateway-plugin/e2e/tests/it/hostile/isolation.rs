@@ -75,7 +75,11 @@ impl Kind {
             Self::Sglang => is_common || [MESSAGES, "/generate"].contains(&path),
             Self::LegacySglang | Self::HiddenSglang => is_common || path == "/generate",
             Self::TensorRt => path == CHAT,
-            _ => false,
+            Self::TensorRtWithGptOss
+            | Self::OldTensorRt
+            | Self::LlamaCpp
+            | Self::Ollama
+            | Self::Unknown => false,
         }
     }
 
@@ -83,7 +87,12 @@ impl Kind {
         match self {
             Self::TensorRt | Self::TensorRtWithGptOss => path != CHAT,
             Self::OldTensorRt | Self::Unknown => true,
-            _ => false,
+            Self::Vllm
+            | Self::Sglang
+            | Self::LegacySglang
+            | Self::HiddenSglang
+            | Self::LlamaCpp
+            | Self::Ollama => false,
         }
     }
 
@@ -248,12 +257,10 @@ impl Fleet {
     async fn of_kind(kind: Kind, worker: &FakeWorker, settings: [&str; 2]) -> Self {
         let fleet = Self::start(&[worker], settings, &[]).await;
         let described = &fleet.gateway.workers()[0];
-        until("the version is known", || match kind {
-            Kind::Sglang => described.salt_support(MESSAGES) == SaltSupport::Honored,
-            Kind::LegacySglang => described.salt_support(MESSAGES) == SaltSupport::Absent,
-            _ => true,
-        })
-        .await;
+        if [Kind::Sglang, Kind::LegacySglang].contains(&kind) {
+            let is_known = || described.salt_support(MESSAGES) != SaltSupport::Uncertain;
+            until("the version is known", is_known).await;
+        }
         fleet
     }
 
