@@ -17,8 +17,9 @@ struct Setup {
     publisher: Publisher,
     tokenizer: Tokenizer,
     blocks: usize,
-
     engines: Vec<FakeWorker>,
+    /// A reload reads the tokenizer again.
+    _model: TempDir,
 }
 
 fn model(template: &str) -> TempDir {
@@ -57,8 +58,8 @@ impl Setup {
             publisher,
             tokenizer: Tokenizer::load(model.path(), TokenizerOptions::default()).expect("loads"),
             blocks: 0,
-
             engines,
+            _model: model,
         }
     }
 

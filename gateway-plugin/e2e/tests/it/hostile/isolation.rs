@@ -474,10 +474,9 @@ async fn the_prefill_and_decode_workers_get_the_same_salt() {
     let roles = ["w0.role = 'prefill'", "w1.role = 'decode'"];
     let fleet = Fleet::start(&[&prefill, &decode], ["", ""], &roles).await;
 
-    assert_eq!(
-        fleet.send(A, CHAT, &body("secret", false)).await.status,
-        200
-    );
+    // A short prompt would skip the prefill worker.
+    let long = body(&"secret ".repeat(400), false);
+    assert_eq!(fleet.send(A, CHAT, &long).await.status, 200);
     let [prefilled, decoded] = [&prefill, &decode].map(|worker| json_of(&last_post(worker)));
     assert!(decoded["cache_salt"].is_string() && decoded["kv_transfer_params"].is_object());
     assert_eq!(prefilled["cache_salt"], decoded["cache_salt"]);
