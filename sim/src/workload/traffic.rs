@@ -157,9 +157,15 @@ pub struct ClientPlan {
     /// Spreads the sessions over this many named tenants within the key, as a trusted proxy would.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub named_tenants: Option<std::num::NonZeroUsize>,
+    /// The number of the first named tenant. Workloads of one key that differ in it belong to different tenants.
+    #[serde(skip_serializing_if = "is_default")]
+    pub first_named_tenant: usize,
     /// Restricts requests to the first N gateways. `None` uses all gateways.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateways: Option<usize>,
+    /// Sends all requests to this gateway while it is available.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub only_gateway: Option<usize>,
     /// The clients' zone, whose gateways they prefer. `None` uses all gateways.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
@@ -221,7 +227,9 @@ impl Default for ClientPlan {
             priority_min: None,
             weight: None,
             named_tenants: None,
+            first_named_tenant: 0,
             gateways: None,
+            only_gateway: None,
             zone: None,
             has_session_ids: true,
             streaming: 1.0,

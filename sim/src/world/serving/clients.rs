@@ -104,8 +104,9 @@ impl Clients {
 
     /// Returns the number of the tenant that a proxy names for this request, if any.
     pub(super) fn named_tenant(&self, sent: &Sent) -> Option<usize> {
-        let count = self.plan(sent).named_tenants?;
-        Some(sent.session % count)
+        let plan = self.plan(sent);
+        let count = plan.named_tenants?;
+        Some(plan.first_named_tenant.wrapping_add(sent.session % count))
     }
 
     /// Starts the sessions that are due in the next `for_us` microseconds. The load is the scenario's load at `at_ms`,

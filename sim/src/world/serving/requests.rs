@@ -204,6 +204,11 @@ impl World {
             .filter(|node| !self.refuses_requests(*node))
             .collect();
         let service = self.serving();
+        if let Some(only) = service.clients.plan(sent).only_gateway
+            && running.contains(&only)
+        {
+            running = vec![only];
+        }
         service
             .zones
             .prefer_local_gateways(service.clients.plan(sent), &mut running);
