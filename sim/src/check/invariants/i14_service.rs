@@ -1,10 +1,11 @@
-//! I14 for service: a lone gateway serves backlogged tenants according to their priorities and weights.
+//! I14 for service: backlogged tenants are served according to their priorities and weights, and none is stalled.
 //!
 //! No twin run can judge this, because the twin would make the same mistake. As in
 //! [Virtual Token Counter](https://arxiv.org/abs/2401.00588), two tenants are compared by the tokens that they were
-//! served since both became backlogged.
+//! served since both became backlogged. Keys are compared with keys, and named tenants with those of the same key.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use super::Violation;
 
@@ -17,6 +18,41 @@ const SHARE_MIN: f64 = 0.5;
 /// How many times the service of a less urgent rival a tenant must get.
 const URGENT_FACTOR_MIN: f64 = 4.0;
 
+/// How long a newcomer may go first. The router allows it 2 s, and the rest is for the requests that are then running.
+const CREDIT_US: u64 = 4_000_000;
+
+/// An API key, or one of its named tenants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Party {
+    pub(crate) key: u64,
+    pub(crate) name: Option<usize>,
+}
+
+impl Party {
+    /// Returns the parties whose shares a request uses.
+    pub(crate) fn all_of(key: u64, name: Option<usize>) -> impl Iterator<Item = Self> {
+        let named = name.is_some().then_some(Self { key, name });
+        std::iter::once(Self { key, name: None }).chain(named)
+    }
+
+    fn competes_with(self, other: Self) -> bool {
+        match (self.name, other.name) {
+            (None, None) => self.key != other.key,
+            (Some(name), Some(other_name)) => self.key == other.key && name != other_name,
+            (Some(_), None) | (None, Some(_)) => false,
+        }
+    }
+}
+
+impl fmt::Display for Party {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name {
+            Some(name) => write!(f, "tenant {name} of key {}", self.key),
+            None => write!(f, "tenant {}", self.key),
+        }
+    }
+}
+
 /// A tenant that has new conversations waiting.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Backlog<'a> {
@@ -27,11 +63,13 @@ pub(crate) struct Backlog<'a> {
     pub(crate) weight: f64,
     /// The prompt and output tokens of the tenant's requests that already have a worker.
     pub(crate) running_tokens: u64,
+    /// The tokens that one turn can put the tenant ahead of its rivals: one request at each gateway.
+    pub(crate) turn_tokens: u64,
 }
 
-/// The service of each tenant and each of its rivals, by their IDs, while both are backlogged.
+/// The service of each tenant and each of its rivals while both are backlogged.
 #[derive(Debug, Default)]
-pub(crate) struct Contests(BTreeMap<(u64, u64), Contest>);
+pub(crate) struct Contests(BTreeMap<(Party, Party), Contest>);
 
 #[derive(Debug)]
 struct Contest {
@@ -45,18 +83,43 @@ struct Contest {
     rival_tokens: u64,
     /// The number of those conversations.
     rival_requests: u32,
+    /// When the tenant last started a request, or else when the contest began.
+    started_us: u64,
+    /// How many of the rival's conversations started more than [`CREDIT_US`] after that.
+    overtaking_requests: u32,
+    /// The tokens that can explain a stall: those that the tenant has started in this contest, and one earlier turn.
+    owed_tokens: u64,
+}
+
+impl Contest {
+    fn is_unequal(&self, now_us: u64) -> bool {
+        self.since_us + BACKLOG_US_MIN <= now_us
+            && self.rival_requests >= REQUESTS_MIN
+            && self.is_below_share(self.tokens)
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.overtaking_requests >= REQUESTS_MIN && self.is_below_share(self.owed_tokens)
+    }
+
+    fn is_below_share(&self, tokens: u64) -> bool {
+        (tokens as f64) < self.ratio_min * self.rival_tokens as f64
+    }
 }
 
 impl Contests {
-    /// Records which tenants are backlogged, by ID.
-    pub(crate) fn set_backlogs(&mut self, backlogs: &BTreeMap<u64, Backlog<'_>>, now_us: u64) {
+    /// Records which tenants are backlogged.
+    pub(crate) fn set_backlogs(&mut self, backlogs: &BTreeMap<Party, Backlog<'_>>, now_us: u64) {
         self.0.retain(|(tenant, rival), _| {
             backlogs.contains_key(tenant) && backlogs.contains_key(rival)
         });
 
         for (&tenant, own) in backlogs {
             for (&rival, other) in backlogs {
-                if tenant == rival || own.model != other.model || own.priority > other.priority {
+                if !tenant.competes_with(rival)
+                    || own.model != other.model
+                    || own.priority > other.priority
+                {
                     continue;
                 }
 
@@ -71,42 +134,51 @@ impl Contests {
                     tokens: own.running_tokens,
                     rival_tokens: 0,
                     rival_requests: 0,
+                    started_us: now_us,
+                    overtaking_requests: 0,
+                    owed_tokens: own.turn_tokens,
                 });
             }
         }
     }
 
     /// Records that a tenant has started a request with this many prompt and output tokens.
-    pub(crate) fn record_start(&mut self, tenant: u64, tokens: u64) {
-        for (_, contest) in self.0.range_mut((tenant, 0)..=(tenant, u64::MAX)) {
-            contest.tokens += tokens;
+    pub(crate) fn record_start(&mut self, tenant: Party, tokens: u64, now_us: u64) {
+        for (&(own, _), contest) in &mut self.0 {
+            if own == tenant {
+                contest.tokens += tokens;
+                contest.owed_tokens += tokens;
+                contest.started_us = now_us;
+                contest.overtaking_requests = 0;
+            }
         }
     }
 
     /// Records that a tenant has completed the first turn of a conversation, for which an engine computed `tokens`.
-    pub(crate) fn record_completion(&mut self, tenant: u64, tokens: u64, started_us: u64) {
+    pub(crate) fn record_completion(&mut self, tenant: Party, tokens: u64, started_us: u64) {
         for (&(_, rival), contest) in &mut self.0 {
             if rival == tenant && started_us >= contest.since_us {
                 contest.rival_tokens += tokens;
                 contest.rival_requests += 1;
+                contest.overtaking_requests +=
+                    u32::from(started_us > contest.started_us + CREDIT_US);
             }
         }
     }
 
     /// Checks the tenants that have competed for long enough.
     pub(crate) fn check(&self, now_us: u64) -> Option<Violation> {
-        let ((tenant, rival), contest) = self.0.iter().find(|(_, contest)| {
-            contest.since_us + BACKLOG_US_MIN <= now_us
-                && contest.rival_requests >= REQUESTS_MIN
-                && (contest.tokens as f64) < contest.ratio_min * contest.rival_tokens as f64
-        })?;
+        let mut contests = self.0.iter();
+        let ((tenant, rival), contest) =
+            contests.find(|(_, contest)| contest.is_unequal(now_us) || contest.is_stalled())?;
 
         let message = format!(
-            "while both were backlogged for {} s, tenant {tenant} got {} tokens and tenant {rival} got {}, but the ratio must be at least {:.2}",
+            "while both were backlogged for {} s, {tenant} got {} tokens and {rival} got {}, but the ratio must be at least {:.2}; the first has started nothing for {} s",
             (now_us - contest.since_us) / 1_000_000,
             contest.tokens,
             contest.rival_tokens,
-            contest.ratio_min
+            contest.ratio_min,
+            (now_us - contest.started_us) / 1_000_000,
         );
         Some(Violation::new("I14", message))
     }

@@ -10,10 +10,10 @@ use covey_prompt::Tenant;
 use covey_router::{RateLimits, Router};
 
 use super::super::{Checks, World};
-use super::clients::Sent;
+use super::clients::{Clients, Sent};
 use super::exchange::Exchange;
 use super::requests::InFlight;
-use crate::check::invariants::i14_service::{Backlog, Contests};
+use crate::check::invariants::i14_service::{Backlog, Contests, Party};
 use crate::check::invariants::i16_limits::ReferenceBucket;
 use crate::check::invariants::i18_reservations;
 use crate::check::invariants::i19_agreement::{self, AGREEMENT_US, WorkerState};
@@ -42,6 +42,8 @@ pub(super) struct Monitor {
     /// The tenants that have rate limits, by ID.
     tenants: BTreeMap<u64, LimitedTenant>,
     contests: Contests,
+    /// Whether the tenants' shares can be judged. Faults and zones can keep one gateway's tenants from a worker.
+    has_comparable_tenants: bool,
 }
 
 #[derive(Default)]
@@ -52,7 +54,11 @@ struct LimitedTenant {
 
 impl Monitor {
     pub(super) fn new(plan: &Plan) -> Self {
-        let mut monitor = Self::default();
+        let is_undisturbed = plan.events.is_empty() && !plan.has_zoned_requests();
+        let mut monitor = Self {
+            has_comparable_tenants: plan.nodes == 1 || is_undisturbed,
+            ..Self::default()
+        };
         if plan.has_zoned_requests() {
             let links = plan.network.overrides.iter();
             let longest_us = links.filter_map(|link| link.delay_us).max();
@@ -149,17 +155,25 @@ impl World {
         self.plan.nodes == 1 && !matches!(self.options.checks, Checks::Off)
     }
 
-    /// Records that a lone gateway has given a request a worker, and checks the worker's concurrency limit (I18).
+    /// Returns whether the tenants' service is checked.
+    fn checks_service(&self) -> bool {
+        self.monitor().has_comparable_tenants && self.options.checks != Checks::Off
+    }
+
+    /// Records that a request has got a worker (I14), and checks the worker's concurrency limit at a lone gateway (I18).
     pub(super) fn monitor_grant(&mut self, request_id: usize, worker: usize) {
+        let now_us = self.now_us;
+        let service = self.service();
+        let started = &service.in_flight[&request_id];
+        for party in parties(&service.clients, &started.sent) {
+            let contests = &mut service.monitor.contests;
+            contests.record_start(party, started.tokens(), now_us);
+        }
+
         if !self.checks_lone_gateway() {
             return;
         }
-
         let service = self.service();
-        let started = &service.in_flight[&request_id];
-        let contests = &mut service.monitor.contests;
-        contests.record_start(started.sent.request.tenant, started.tokens());
-
         let description = service.group(worker).description();
         if let Some(slots) = description.and_then(|description| description.slots)
             && self.must_know(0, worker)
@@ -172,18 +186,18 @@ impl World {
 
     /// Records the service that a completed request has received (I14).
     pub(super) fn monitor_completion(&mut self, request: &InFlight) {
-        if !self.checks_lone_gateway() || request.sent.request.is_followup {
+        if !self.checks_service() || request.sent.request.is_followup {
             return;
         }
 
         let service = self.service();
         let served = &service.clients.served[request.sent.served];
         let uncached_tokens = served.prompt_tokens.saturating_sub(served.cached_tokens);
-        service.monitor.contests.record_completion(
-            request.sent.request.tenant,
-            (uncached_tokens + served.output_tokens).into(),
-            request.granted_us,
-        );
+        let tokens = (uncached_tokens + served.output_tokens).into();
+        for party in parties(&service.clients, &request.sent) {
+            let contests = &mut service.monitor.contests;
+            contests.record_completion(party, tokens, request.granted_us);
+        }
     }
 
     /// Updates the history at every tick, and runs the periodic checks when they are due.
@@ -209,7 +223,7 @@ impl World {
         }
 
         self.check_owners();
-        if self.checks_lone_gateway() {
+        if self.checks_service() {
             self.check_service();
         }
     }
@@ -291,22 +305,22 @@ impl World {
         state.check(name, &entry)
     }
 
-    /// Checks a lone gateway's priorities and weighted shares (I14).
+    /// Checks the tenants' priorities and weighted shares (I14).
     fn check_service(&mut self) {
+        let gateways = self.plan.nodes as u64;
         let now_us = self.now_us;
         let service = self.service();
 
         let mut running_tokens = BTreeMap::new();
         let requests = service.in_flight.values();
         for request in requests.filter(|request| !request.awaits_first_attempt()) {
-            *running_tokens
-                .entry(request.sent.request.tenant)
-                .or_default() += request.tokens();
+            for party in parties(&service.clients, &request.sent) {
+                *running_tokens.entry(party).or_default() += request.tokens();
+            }
         }
 
         let mut backlogs = BTreeMap::new();
         for request in service.in_flight.values() {
-            let tenant = request.sent.request.tenant;
             let client = service.clients.plan(&request.sent);
             let mut pool = service
                 .groups
@@ -318,14 +332,19 @@ impl World {
                 && !request.sent.request.is_followup
                 && client.form == RequestForm::Plain
                 && pool.all(|group| group.serves_all_requests_of(client));
-            if takes_any_slot {
+            if !takes_any_slot {
+                continue;
+            }
+
+            for party in parties(&service.clients, &request.sent) {
                 let backlog = Backlog {
                     model: client.requested_name(),
                     priority: client.priority_min,
                     weight: client.weight.unwrap_or(1.0),
-                    running_tokens: running_tokens.get(&tenant).copied().unwrap_or(0),
+                    running_tokens: running_tokens.get(&party).copied().unwrap_or(0),
+                    turn_tokens: gateways * request.tokens(),
                 };
-                backlogs.insert(tenant, backlog);
+                backlogs.insert(party, backlog);
             }
         }
 
@@ -359,4 +378,9 @@ impl World {
         }
         self.outcome.violations.extend(violations);
     }
+}
+
+/// Returns the key of a request, and its named tenant if it has one.
+fn parties(clients: &Clients, sent: &Sent) -> impl Iterator<Item = Party> + use<> {
+    Party::all_of(sent.request.tenant, clients.named_tenant(sent))
 }
