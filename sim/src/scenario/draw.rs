@@ -14,6 +14,7 @@
 //! concentrate on the scheduler.
 
 mod links;
+mod newcomers;
 mod nodes;
 mod scheduling;
 mod serving;
@@ -33,6 +34,9 @@ impl Plan {
     /// Generates a fleet and its faults. The same seed always produces the same plan.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
+        if Self::is_newcomer_seed(seed) {
+            return Self::draw_newcomers(seed);
+        }
         if Self::is_scheduling_seed(seed) {
             return Self::draw_scheduling(seed);
         }

@@ -60,25 +60,12 @@ impl Plan {
             ..Tuning::DEFAULT
         };
         plan.serving = Some(Serving {
-            workload: Source::Traffic(plan.draw_tenants(&engine)),
-            from_ms: TRAFFIC_FROM_MS,
             groups: plan.draw_described_workers(&engine),
-            engine,
-            block_tokens: None,
-            runs_to_end: false,
-            method: Method::Covey,
             admission_control: plan.draw_admission_control(),
             gateway_waiting_max: random.chance(0.3).then(|| random.between(3, 16) as usize),
-            queue_timeout_ms: None,
-            assumed_cache_tokens: None,
             tuning: random.chance(0.4).then_some(eager_admission_control),
-            slo: None,
             worker_delay_ms: plan.draw_worker_delay_ms(),
-            has_local_clocks: true,
-            autoscaler: None,
-            zones: Vec::new(),
-            ignores_zones: false,
-            router_seed: 0,
+            ..plain_serving(Source::Traffic(plan.draw_tenants(&engine)), engine)
         });
 
         let healed_at_ms = plan.faults_ms - HEALED_MS;
@@ -386,8 +373,33 @@ impl Plan {
     }
 }
 
+/// Returns the settings that scheduling plans start from.
+pub(super) fn plain_serving(workload: Source, engine: EnginePlan) -> Serving {
+    Serving {
+        workload,
+        from_ms: TRAFFIC_FROM_MS,
+        groups: Vec::new(),
+        engine,
+        block_tokens: None,
+        runs_to_end: false,
+        method: Method::Covey,
+        admission_control: false,
+        gateway_waiting_max: None,
+        queue_timeout_ms: None,
+        assumed_cache_tokens: None,
+        tuning: None,
+        slo: None,
+        worker_delay_ms: 0,
+        has_local_clocks: true,
+        autoscaler: None,
+        zones: Vec::new(),
+        ignores_zones: false,
+        router_seed: 0,
+    }
+}
+
 /// Returns a closed loop that starts at `start_ms`. It keeps a standing queue of bounded length.
-fn sudden_flood(clients: usize, start_ms: u64) -> Traffic {
+pub(super) fn sudden_flood(clients: usize, start_ms: u64) -> Traffic {
     let mut flood = Traffic::new(
         Sessions::Short,
         Arrivals::Clients {
