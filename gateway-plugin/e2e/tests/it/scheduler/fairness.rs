@@ -2,7 +2,7 @@
 
 use super::clients::{Call, Clients};
 use super::engine::{Capacity, Engine, LIMIT, SCORING};
-use super::gateways::{Keys, settings_for, start, stated_slots};
+use super::gateways::{Keys, settings_for, start, stated_slots, until_healthy};
 use crate::kit::*;
 
 /// Saturates a worker with closed-loop clients, and checks that another request overtakes their later requests.
@@ -146,4 +146,44 @@ async fn only_the_key_of_a_trusted_proxy_names_tenants() {
 
     assert!(flood_ahead_of_a_light_tenant(0, &extra).await < 100);
     assert!(flood_ahead_of_a_light_tenant(1, &extra).await > 150);
+}
+
+/// Combines what makes a lift hard: the tenants are named, use different gateways, and differ in their prompt lengths.
+#[tokio::test]
+async fn a_newcomer_does_not_stall_a_tenant_that_had_the_pool_to_itself() {
+    let capacity = Capacity {
+        slots: 4,
+        ..Capacity::DEFAULT
+    };
+    let engines = Engine::fleet(1, capacity).await;
+    let engine = &engines[0];
+    let extra = [&stated_slots(&engines), "tenant_header = 'x-team'"];
+    let mesh = Mesh::new().unwrap();
+    let gateways = Process::members(&mesh, 2, &settings_for(&engines).with(&extra)).await;
+    for gateway in &gateways {
+        until_healthy(gateway, 1).await;
+    }
+
+    let call = |label| Call::new(label).named(label).with("max_tokens", 10);
+    let incumbent = call("incumbent").prompt_tokens(400);
+    let mut incumbents = Clients::of(&gateways[0]);
+    incumbents.keep_sending(4, &incumbent);
+    until("the incumbent has usage", || {
+        engine.received("incumbent") >= 80
+    })
+    .await;
+
+    let mut newcomers = Clients::of(&gateways[1]);
+    newcomers.keep_sending(20, &call("newcomer").prompt_tokens(8));
+    until("the flood starts", || engine.received("newcomer") >= 10).await;
+    incumbents.keep_sending(16, &incumbent);
+
+    // The engine serves at most 40 requests per second, so 160 of them take at least 4 s. Catching up would take 600.
+    let wanted = engine.received("incumbent") + 2;
+    let flood_max = engine.received("newcomer") + 160;
+    until("the incumbent has had two turns, or is stalled", || {
+        engine.received("incumbent") >= wanted || engine.received("newcomer") > flood_max
+    })
+    .await;
+    assert!(engine.received("incumbent") >= wanted);
 }
