@@ -10,6 +10,7 @@ use std::time::Duration;
 use covey_crdt::mutant;
 use covey_prompt::{Request, Work};
 
+use super::allowances::Allowances;
 use super::cheap_budget::CheapBudget;
 use super::context::Context;
 use super::grant::Grant;
@@ -41,6 +42,7 @@ const SCORED_MAX: usize = 8;
 pub(super) struct AdmissionState {
     pub(super) horizon: ReuseHorizon,
     cheap_budget: CheapBudget,
+    pub(super) allowances: Allowances,
     /// Until this time, the caches may look emptier than they are, because this gateway has missed updates.
     pub(super) catching_up_until: Instant,
     /// The number of decisions so far, which drives round robin and the random samples.

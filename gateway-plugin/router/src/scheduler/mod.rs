@@ -14,7 +14,7 @@
 //! |---|---|
 //! | May this request start on this worker? **Add new rules here.** | [`rules`] |
 //! | Which worker does it get, or what does it wait for? | [`admission`], with [`crate::scoring`] |
-//! | Whose turn is it, across all gateways? | [`queue`] |
+//! | Whose turn is it, across all gateways? | [`queue`], with [`allowances`] |
 //! | How many requests may a worker run? | [`crate::load`], fed by [`metrics`] |
 //! | How many tokens may a KV cache take? | [`kv_budget`], [`horizon`], [`cheap_budget`] |
 //! | How are light tenants protected? | [`reserve`] |
@@ -25,6 +25,7 @@
 //! admission control, a single tenant's requests wait only for stated slots, or for a healthy worker.
 
 mod admission;
+mod allowances;
 mod cheap_budget;
 mod context;
 mod entry;
@@ -56,6 +57,7 @@ use tracing::debug;
 
 pub(crate) use self::admission::Limits;
 use self::admission::{Admission, AdmissionState, NotStarted};
+use self::allowances::Allowances;
 use self::context::Context;
 use self::entry::Entry;
 pub use self::entry::OUTAGE_GRACE;
@@ -82,7 +84,7 @@ use crate::load::{Reading, SlotClass};
 use crate::registers::Topic;
 use crate::rejection::Rejection;
 use crate::scoring::{Attempt, Wait};
-use crate::workers::{Pool, Worker, WorkerNo, ZoneId};
+use crate::workers::{Pool, Worker, WorkerNo};
 
 /// The most entries that one tick reviews, and the most workers that it examines for them.
 const REVIEWS_MAX: usize = 1_024;
@@ -144,12 +146,12 @@ pub(crate) struct Scheduler {
 
 // The events.
 impl Scheduler {
-    fn new(pool: Arc<Pool>, seed: u64, zone: ZoneId) -> Self {
+    fn new(pool: Arc<Pool>, seed: u64) -> Self {
         Self {
             pool,
             admission: AdmissionState::default(),
             is_multi_tenant: false,
-            queue: Queue::new(seed).in_zone(zone),
+            queue: Queue::new(seed),
             entries: Table::default(),
             timers: BTreeSet::new(),
             decided: Table::default(),
@@ -169,13 +171,6 @@ impl Scheduler {
         let request = &submission.request;
         self.is_multi_tenant = request.tenant.has_competitors();
         self.detect_missed_updates(context);
-        if self.is_multi_tenant {
-            self.queue.limit_credit(
-                request.tenant,
-                |id| context.usage(id),
-                context.now_with_mesh_time(),
-            );
-        }
 
         let admission = Admission {
             context,
@@ -304,7 +299,8 @@ impl Scheduler {
         };
 
         let results = offers.results;
-        self.queue.record_round(&assigned, context.now);
+        self.queue
+            .record_round(&assigned, context.now_with_mesh_time());
         self.apply_offers(context, results);
     }
 
@@ -383,6 +379,12 @@ impl Scheduler {
                 debug!(pool = %context.pool.name(), from = ?before, to = ?horizon, ?estimates, "reuse horizon changed");
             }
         }
+
+        self.admission.allowances = if self.is_multi_tenant {
+            Allowances::new(&self.queue, context)
+        } else {
+            Allowances::default()
+        };
 
         if !self.entries.is_empty() {
             let responsive = responsive_workers(context);
@@ -820,7 +822,8 @@ impl Scheduler {
         let assigned = Round::new(offers.queue, openings, &mut offers).run(reviewed);
 
         let results = offers.results;
-        self.queue.record_round(&assigned, context.now);
+        self.queue
+            .record_round(&assigned, context.now_with_mesh_time());
         self.queue.skip_idle_peers(&assigned, context.now);
         self.apply_offers(context, results);
     }

@@ -81,10 +81,11 @@ impl Requests for Offers<'_> {
     fn request_filter(&self, ticket: &Ticket) -> impl Fn(WorkerNo) -> bool {
         let entry = &self.entries[&ticket.id];
         let can_use = self.spillover.queued_filter(*ticket, entry);
+        let has_allowance = self.state.allowances.permit(ticket);
 
         move |worker| {
             let worker = self.context.fleet.worker(worker);
-            worker.is_some_and(|worker| can_use(worker))
+            has_allowance && worker.is_some_and(|worker| can_use(worker))
         }
     }
 
@@ -115,6 +116,11 @@ impl Requests for Offers<'_> {
             has_headroom: ticket.tokens > 0,
         };
         let result = self.try_start(ticket, position)?;
+
+        if let Ok(grant) = &result {
+            let request = &self.entries[&ticket.id].submission.request;
+            self.state.allowances.spend(request, grant);
+        }
 
         // Headroom is taken from the prefill worker, if there is one.
         let started_on = result.as_ref().ok().map(|grant| match &grant.prefill {

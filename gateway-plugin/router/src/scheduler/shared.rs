@@ -17,7 +17,7 @@ use super::grant::Reservation;
 use super::queue::TicketId;
 use super::{QueueStatus, Scheduler};
 use crate::random::mix;
-use crate::workers::{Pool, Worker, ZoneId};
+use crate::workers::{Pool, Worker};
 
 /// The schedulers of a gateway, by pool ID.
 pub(crate) struct Schedulers {
@@ -66,8 +66,7 @@ impl Schedulers {
         }
 
         let environment = self.environment();
-        let zone = ZoneId::of(environment.config.load().mesh.zone.as_ref());
-        let scheduler = Scheduler::new(Arc::clone(pool), environment.seed, zone);
+        let scheduler = Scheduler::new(Arc::clone(pool), environment.seed);
         let new = SharedScheduler(Arc::new(Shared {
             scheduler: Mutex::new(scheduler),
             common: Arc::clone(&self.common),

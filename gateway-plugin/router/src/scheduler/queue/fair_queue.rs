@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_prompt::Tenant;
 use serde::{Deserialize, Serialize};
 
-use super::lifts::{Lifts, virtual_time};
 use super::time::QueueTime;
 
 /// The number of tenants from which a queue position is extrapolated.
@@ -101,10 +100,6 @@ pub(crate) struct FairQueue {
     by_group: BTreeMap<Group, BTreeSet<Ticket>>,
     /// The number of duplicate insertions. A gateway can appear under two replica IDs, or be cloned.
     duplicates: BTreeMap<Ticket, usize>,
-    /// The API keys' lifts. They last until the queue is empty.
-    lifts: Lifts,
-    /// For each class, the API key with the most usage among those that arrived while none of the class was waiting.
-    incumbents: BTreeMap<i32, u64>,
     len: usize,
     needing_headroom: usize,
 }
@@ -116,9 +111,6 @@ struct KeyQueue {
     virtual_time: QueueTime,
     /// The virtual time and the ID of each tenant.
     tenants: BTreeSet<(QueueTime, u64)>,
-    /// The named tenants' lifts, and the virtual time towards which they are lifted.
-    lifts: Lifts,
-    floor: QueueTime,
     len: usize,
 }
 
@@ -135,10 +127,6 @@ struct TenantQueue {
 struct Class {
     /// The virtual time and the ID of each key.
     keys: BTreeSet<(QueueTime, u64)>,
-    /// The virtual time towards which an arriving key is lifted.
-    floor: QueueTime,
-    /// Whether `floor` covers the service from before the class began to wait.
-    has_initial_floor: bool,
     priorities: PriorityCounts,
 }
 
@@ -210,8 +198,6 @@ impl FairQueue {
             priority_min: ticket.priority_min,
             virtual_time: ticket.since,
             tenants: BTreeSet::new(),
-            lifts: Lifts::default(),
-            floor: QueueTime::MIN,
             len: 0,
         });
         key.tenants.insert((queue.virtual_time, ticket.tenant));
@@ -280,9 +266,6 @@ impl FairQueue {
 
         self.len -= 1;
         self.needing_headroom -= usize::from(ticket.tokens > 0);
-        if self.len == 0 {
-            self.lifts = Lifts::default();
-        }
     }
 
     /// Returns the virtual time of a key or a tenant, if it has queued requests.
@@ -293,79 +276,15 @@ impl FairQueue {
         }
     }
 
-    /// Lifts an arriving tenant and its key towards their lightest waiting competitors.
-    pub(super) fn lift_arrival(
-        &mut self,
-        tenant: Tenant,
-        usage_of: impl Fn(u64) -> f64,
-        now: QueueTime,
-    ) {
-        // A key competes for the front of the queue if it may be that urgent, and otherwise within its own class.
-        let first = self.in_order().next();
-        let class = first
-            .filter(|first| first.priority >= tenant.priority_min)
-            .map_or(tenant.priority_min, |first| first.priority_min);
-        self.follow_incumbent(class, tenant.id, &usage_of, now);
-        if let Some(floor) = self.raise_floor(class) {
-            self.lifts
-                .on_arrival(tenant.id, usage_of(tenant.id), floor, now);
-        }
-
-        if let Some(named) = tenant.named_id
-            && let Some(key) = self.by_key.get_mut(&tenant.id)
-            && let Some(&(lightest, _)) = key.tenants.first()
-        {
-            key.floor = key.floor.max(lightest);
-            key.lifts.on_arrival(named, usage_of(named), key.floor, now);
-        }
-    }
-
-    /// Tracks a class's heaviest key while nobody waits, and starts the class's floor at that key's usage once somebody
-    /// does. Otherwise, a newcomer that is the first to wait would not be lifted, and would stall the key for having used
-    /// capacity that nobody else wanted.
-    fn follow_incumbent(
-        &mut self,
-        priority_min: i32,
-        arriving_key: u64,
-        usage_of: impl Fn(u64) -> f64,
-        now: QueueTime,
-    ) {
-        let Some(class) = self.classes.get_mut(&priority_min) else {
-            let incumbent = self.incumbents.entry(priority_min).or_insert(arriving_key);
-            if *incumbent != arriving_key && usage_of(*incumbent) < usage_of(arriving_key) {
-                *incumbent = arriving_key;
-            }
-            return;
-        };
-
-        if !class.has_initial_floor
-            && let Some(incumbent) = self.incumbents.get(&priority_min)
-        {
-            class.has_initial_floor = true;
-            class.floor = class.floor.max(virtual_time(usage_of(*incumbent), now));
-        }
-    }
-
-    /// Records the lightest waiting key of a class, for the lifts of later arrivals. Returns the class's floor, or `None`
-    /// if none of its keys is waiting.
-    pub(super) fn raise_floor(&mut self, priority_min: i32) -> Option<QueueTime> {
-        let class = self.classes.get_mut(&priority_min)?;
-        let &(lightest, _) = class.keys.first()?;
-
-        class.floor = class.floor.max(lightest);
-        Some(class.floor)
-    }
-
-    /// Returns the virtual time for the `usage` of `id`, which is either the API key `key` or one of its named tenants.
-    pub(super) fn lifted_time(&self, key: u64, id: u64, usage: f64, now: QueueTime) -> QueueTime {
-        let lifts = if id == key {
-            Some(&self.lifts)
+    /// Returns the virtual time and the ID of the heaviest rival of `id`, which is the API key `key` or one of its tenants.
+    pub(crate) fn heaviest_rival(&self, key: u64, id: u64) -> Option<(QueueTime, u64)> {
+        let queue = self.by_key.get(&key)?;
+        let rivals = if id == key {
+            &self.classes[&queue.priority_min].keys
         } else {
-            self.by_key.get(&key).map(|queue| &queue.lifts)
+            &queue.tenants
         };
-
-        let lifted = lifts.map_or(usage, |lifts| lifts.lifted(id, usage, now));
-        virtual_time(lifted, now)
+        rivals.last().copied().filter(|(_, rival)| *rival != id)
     }
 
     /// Sets the virtual time of a key or a tenant, if it has queued requests.

@@ -37,7 +37,7 @@ pub(super) struct Head {
     /// Incremented whenever the first request that needs headroom gets it, so that peers can see the queue move.
     pub(super) moves: u64,
     pub(super) estimates: Estimates,
-    /// The writer's zone. Fields are identified by position, so only the last one can be left out.
+    /// Unused. Older gateways append their zone, and a register with an unknown field would not decode.
     #[serde(default, skip_serializing_if = "ZoneId::is_unset")]
     pub(super) zone: ZoneId,
 }

@@ -1,71 +1,121 @@
-//! [`Lifts`] bounds the credit that a tenant can save up while it is idle.
+//! [`Lifts`] keeps a tenant from starving because of service that it got before its rivals arrived (I14).
 //!
-//! The fair queue serves the tenant with the least recent usage. A newcomer has none, so it would stall all other tenants
-//! until it had caught up with them. As in the *counter lift* of [Virtual Token Counter](https://arxiv.org/abs/2401.00588),
-//! an arriving tenant is therefore raised to almost the usage of the lightest waiting one (I14). When a queue
-//! forms, the heaviest tenant that was served without waiting takes that role.
+//! The fair queue serves the tenant with the least recent usage. A newcomer has none, so it would stall all others until it
+//! had caught up. One rule prevents that, among API keys as well as among the named tenants of a key: **once a tenant has
+//! had no turn for [`CREDIT`], its rivals are lifted to the usage with which it last led the queue.** This is the *counter
+//! lift* of [Virtual Token Counter](https://arxiv.org/abs/2401.00588), delayed so that a light tenant's burst goes first.
 //!
-//! Amounts are stored as [virtual times](virtual_time), so they decay without being updated.
+//! A rival that was already waiting then had at least that usage, so only newcomers are lifted, and the weights still
+//! decide the shares. A tenant that has never led counts with the usage with which it began to wait. The rule reads only
+//! the merged queue and the shared usage, so it does not matter at which gateways the requests arrive (I16).
 
 use std::time::Duration;
 
+use covey_crdt::mutant;
 use covey_crdt::table::Table;
 
-use super::time::QueueTime;
+use super::fair_queue::{FairQueue, Ticket};
+use super::time::{QueueTime, RESOLUTION};
 use crate::tenants::WORK_DECAY_S;
 
-/// A newcomer's credit, as a fraction of the lightest waiting tenant's usage. It is worth about 3 s of that tenant's service.
-const CREDIT_SHARE: f64 = 0.1;
-/// The resolution of virtual times. Rounding keeps floating-point noise from changing the register.
-pub(super) const RESOLUTION: Duration = Duration::from_millis(1);
-/// The most lifts that are kept.
-const LIFTS_MAX: usize = 4_096;
+/// How long lighter tenants may go first. It is a time, because any number of tokens is too much for very small requests.
+pub(crate) const CREDIT: Duration = Duration::from_secs(2);
+/// With more standings than this, only those of waiting tenants are kept (I9).
+const STANDINGS_MAX: usize = 4_096;
 
-/// The usage that is added to some competitors: either API keys, or the named tenants of one key.
+/// The lifts of keys and named tenants. Amounts of usage are stored as virtual times, so they decay without being updated.
 #[derive(Debug, Default)]
 pub(super) struct Lifts {
-    by_id: Table<u64, QueueTime>,
+    by_id: Table<u64, Standing>,
+    /// The virtual times to which rivals are currently lifted, by [`Standing::parent`].
+    floors: Table<Option<u64>, QueueTime>,
+}
+
+#[derive(Debug)]
+struct Standing {
+    /// A named tenant's key, or `None` for a key. Rivals have the same parent.
+    parent: Option<u64>,
+    turn_at: QueueTime,
+    /// The virtual time with which the tenant last led the queue.
+    led_with: QueueTime,
+    /// The tenant's highest virtual time. Lifts start from here, so that they do not cancel a refund.
+    peak: QueueTime,
+    /// The usage that is added to the tenant's own.
+    lift: QueueTime,
 }
 
 impl Lifts {
-    /// Lifts an arriving competitor with this `usage` towards the `floor`, which is the highest virtual time that the
-    /// lightest waiting competitor has had. The current one would not do, because a newcomer lowers it for the next.
-    pub(super) fn on_arrival(&mut self, id: u64, usage: f64, floor: QueueTime, now: QueueTime) {
-        let missing = (1.0 - CREDIT_SHARE) * usage_at(floor, now) - usage;
-        if missing <= self.lift(id, now).max(1.0) {
+    /// Starts to track the key and the tenant of a ticket that joins the merged queue.
+    pub(super) fn on_queued(&mut self, ticket: &Ticket) {
+        for (id, parent) in [(ticket.key, None), (ticket.tenant, Some(ticket.key))] {
+            self.by_id.entry(id).or_insert(Standing {
+                parent,
+                turn_at: ticket.since,
+                led_with: QueueTime::MAX,
+                peak: QueueTime::MIN,
+                lift: QueueTime::MIN,
+            });
+        }
+    }
+
+    /// Records who leads the merged queue. Leading counts as a turn only if the tenant was served since it last led.
+    pub(super) fn record_leader(&mut self, queue: &FairQueue, now: QueueTime) {
+        let leader = queue.in_order().next();
+        for id in leader.iter().flat_map(|ticket| [ticket.key, ticket.tenant]) {
+            if let Some(standing) = self.by_id.get_mut(&id)
+                && let Some(virtual_time) = queue.virtual_time(id)
+            {
+                if virtual_time > standing.led_with {
+                    standing.turn_at = now;
+                }
+                standing.led_with = virtual_time;
+            }
+        }
+    }
+
+    /// Finds the starving tenants of the merged queue, and forgets those that have left it long ago.
+    pub(super) fn review(&mut self, queue: &FairQueue, now: QueueTime) {
+        self.record_leader(queue, now);
+        self.floors.clear();
+
+        let has_room = self.by_id.len() <= STANDINGS_MAX;
+        self.by_id.retain(|id, standing| {
+            let without_turn = now - standing.turn_at;
+            let Some(virtual_time) = queue.virtual_time(*id) else {
+                return has_room && without_turn.as_secs_f64() < WORK_DECAY_S;
+            };
+
+            standing.led_with = standing.led_with.min(virtual_time);
+            if without_turn >= CREDIT && !mutant::is_active("newcomer-not-lifted") {
+                // Stay just below the starving tenant, so that a light tenant's next request still goes first.
+                let floor = self.floors.entry(standing.parent).or_insert(QueueTime::MIN);
+                *floor = (standing.led_with - 2 * RESOLUTION).max(*floor);
+            }
+            true
+        });
+    }
+
+    /// Lifts a waiting key or tenant if a rival is starving. Tenants without usage keep their order of arrival.
+    pub(super) fn lift(&mut self, id: u64, usage: f64, now: QueueTime) {
+        let virtual_time = QueueTime::from_usage(self.lifted(id, usage, now), now);
+        let Some(standing) = self.by_id.get_mut(&id) else {
             return;
-        }
+        };
 
-        // A forgotten tenant is lifted again when its next request arrives.
-        if self.by_id.len() >= LIFTS_MAX {
-            self.by_id.clear();
+        standing.peak = standing.peak.max(virtual_time);
+        if let Some(&floor) = self.floors.get(&standing.parent)
+            && floor > standing.peak
+            && virtual_time > now
+        {
+            let missing = floor.to_usage(now) - standing.peak.to_usage(now);
+            standing.lift = QueueTime::from_usage(standing.lift.to_usage(now) + missing, now);
+            standing.peak = floor;
         }
-        self.by_id.insert(id, virtual_time(missing, now));
     }
 
-    /// Returns a competitor's `usage` with its lift, in weighted tokens. The lift fades in as the credit is spent, so
-    /// tenants that use very little keep their order among themselves.
+    /// Returns the `usage` of a key or a tenant with its lift, in weighted tokens.
     pub(super) fn lifted(&self, id: u64, usage: f64, now: QueueTime) -> f64 {
-        (usage + self.lift(id, now)).min(usage / CREDIT_SHARE)
+        let standing = self.by_id.get(&id);
+        usage + standing.map_or(0.0, |standing| standing.lift.to_usage(now))
     }
-
-    fn lift(&self, id: u64, now: QueueTime) -> f64 {
-        self.by_id.get(&id).map_or(0.0, |time| usage_at(*time, now))
-    }
-}
-
-/// Returns a tenant's virtual time: the time at which its recent usage will have decayed to one token. Unlike the
-/// usage, it stays constant while the tenant is not served.
-pub(super) fn virtual_time(usage: f64, now: QueueTime) -> QueueTime {
-    if usage <= 1.0 {
-        return QueueTime::MIN;
-    }
-
-    let decay = Duration::from_micros((usage.ln() * WORK_DECAY_S * 1e6) as u64);
-    (now + decay).truncated_to(RESOLUTION)
-}
-
-/// The inverse of [`virtual_time`].
-fn usage_at(virtual_time: QueueTime, now: QueueTime) -> f64 {
-    (virtual_time.micros_since(now) as f64 / 1e6 / WORK_DECAY_S).exp()
 }

@@ -27,15 +27,16 @@ use self::drain_rate::DrainRate;
 pub(super) use self::fair_queue::{FairQueue, Group, Target, Ticket, TicketId};
 use self::head::Head;
 pub(super) use self::head::{HEAD_LEN, WorkerSet};
-use self::lifts::RESOLUTION;
+pub(super) use self::lifts::CREDIT;
+use self::lifts::Lifts;
 pub(super) use self::round::{Assigned, Opening, Requests, Round};
-use self::time::QueueClock;
 pub(super) use self::time::QueueTime;
+use self::time::{QueueClock, RESOLUTION};
 use super::horizon::{Estimates, ReuseHorizon};
 use crate::clock::{Instant, Now};
 use crate::random::mix;
 use crate::registers::encode;
-use crate::workers::{Worker, ZoneId};
+use crate::workers::Worker;
 
 /// How long a peer may leave its capacity unused, and how long it is then skipped.
 const UNUSED_MAX: Duration = Duration::from_millis(1_500);
@@ -81,6 +82,7 @@ pub(super) struct Queue {
     peer_by_ticket: Table<TicketId, ReplicaId>,
     /// The highest virtual time that any peer currently publishes for each key and tenant.
     peer_virtual_times: Table<u64, QueueTime>,
+    lifts: Lifts,
 
     /// The places that clients' retries can inherit, by fingerprint.
     abandoned: Table<u64, AbandonedPlace>,
@@ -93,7 +95,6 @@ pub(super) struct Queue {
     clock: QueueClock,
     /// Makes this gateway's ticket IDs unique in the mesh.
     seed: u64,
-    zone: ZoneId,
 }
 
 #[derive(Debug)]
@@ -126,11 +127,6 @@ impl Queue {
             seed,
             ..Self::default()
         }
-    }
-
-    /// Sets this gateway's zone.
-    pub(super) fn in_zone(self, zone: ZoneId) -> Self {
-        Self { zone, ..self }
     }
 
     /// Returns this gateway's tickets.
@@ -193,7 +189,7 @@ impl Queue {
     }
 
     pub(super) fn push(&mut self, new: NewTicket, now: Now) -> Ticket {
-        self.follow_mesh_time(now);
+        self.reset_if_idle(now);
 
         let arrival = self.clock.read(now);
         let mut since = arrival - new.head_start;
@@ -221,27 +217,23 @@ impl Queue {
         self.replace(ticket, now.instant);
         self.on_key_resized(ticket.key, len_before);
 
-        self.advance(ticket.key, ticket.tenant, new.usage, arrival);
-        self.advance(ticket.key, ticket.key, new.key_usage, arrival);
+        self.lifts.on_queued(&ticket);
+        self.advance(ticket.tenant, new.usage, arrival);
+        self.advance(ticket.key, new.key_usage, arrival);
         ticket
     }
 
-    /// Sets the clock to mesh time, unless some gateway has requests whose times would then be wrong.
-    fn follow_mesh_time(&mut self, now: Now) {
-        let is_idle =
-            self.all.len() == 0 && self.peer_virtual_times.is_empty() && self.abandoned.is_empty();
-        if is_idle && self.clock.is_off(now) {
-            self.clock = QueueClock::default();
-        }
-    }
-
-    /// Bounds the credit of a tenant whose request has just arrived, whether or not that request will have to wait.
-    pub(super) fn limit_credit(&mut self, tenant: Tenant, usage_of: impl Fn(u64) -> f64, now: Now) {
-        if mutant::is_active("newcomer-not-lifted") {
+    /// Drops the lifts once nobody waits. Also sets the clock to mesh time, unless some stored times would then be wrong.
+    fn reset_if_idle(&mut self, now: Now) {
+        if self.all.len() > 0 {
             return;
         }
-        self.all
-            .lift_arrival(tenant, usage_of, self.clock.peek(now));
+
+        self.lifts = Lifts::default();
+        let has_times = !self.peer_virtual_times.is_empty() || !self.abandoned.is_empty();
+        if !has_times && self.clock.is_off(now) {
+            self.clock = QueueClock::default();
+        }
     }
 
     /// Stores a ticket instead of the one with the same ID, to change what it waits for without losing its place.
@@ -323,7 +315,8 @@ impl Queue {
             priority.max(tenant.priority_min)
         };
         let time = self.clock.peek(now);
-        let virtual_time = self.all.lifted_time(tenant.id, own, usage_of(own), time);
+        let usage = self.lifts.lifted(own, usage_of(own), time);
+        let virtual_time = QueueTime::from_usage(usage, time);
         (priority, Some(virtual_time)) < (first.priority, self.all.virtual_time(rival))
     }
 
@@ -383,26 +376,33 @@ impl Queue {
                 .own
                 .in_order()
                 .take(HEAD_LEN)
-                .flat_map(|ticket| [(ticket.key, ticket.key), (ticket.key, ticket.tenant)])
-                .find(|(_, id)| !updated.contains(id));
-            let Some((key, id)) = outdated else {
+                .flat_map(|ticket| [ticket.key, ticket.tenant])
+                .find(|id| !updated.contains(id));
+            let Some(id) = outdated else {
                 return;
             };
 
             updated.insert(id);
-            self.advance(key, id, usage_of(id), time);
+            self.advance(id, usage_of(id), time);
         }
     }
 
-    /// Updates the virtual time of the API key `key`, or of one of its named tenants, from its `usage`. It falls when an
-    /// overestimate is refunded.
-    fn advance(&mut self, key: u64, id: u64, usage: f64, now: QueueTime) {
+    /// Returns the usage that would take a key or a tenant from its current `usage` beyond `time`, despite any rounding.
+    pub(super) fn usage_until(&self, time: QueueTime, id: u64, usage: f64, now: Now) -> f64 {
+        let now = self.clock.peek(now);
+        (time + 3 * RESOLUTION).to_usage(now) + 1.0 - self.lifts.lifted(id, usage, now)
+    }
+
+    /// Updates the virtual time of a key or a tenant from its `usage`. It falls when an overestimate is refunded.
+    fn advance(&mut self, id: u64, usage: f64, now: QueueTime) {
         let Some(previous) = self.own.virtual_time(id) else {
             return;
         };
 
+        self.lifts.lift(id, usage, now);
+        let current = QueueTime::from_usage(self.lifts.lifted(id, usage, now), now);
+
         // A tenant without usage keeps its arrival time. Rounding errors must not keep changing the register.
-        let current = self.all.lifted_time(key, id, usage, now);
         let current = current.max(previous.min(now));
         if current.abs_diff(previous) > RESOLUTION {
             self.own.set_virtual_time(id, current);
@@ -419,12 +419,13 @@ impl Queue {
     }
 
     /// Records the progress of a round. Call this before removing the started tickets.
-    pub(super) fn record_round(&mut self, assigned: &Assigned, now: Instant) {
+    pub(super) fn record_round(&mut self, assigned: &Assigned, now: Now) {
+        self.lifts.record_leader(&self.all, self.clock.peek(now));
         for _ in 0..assigned.starts {
-            self.drain_rate.on_admission(now);
+            self.drain_rate.on_admission(now.instant);
         }
         if assigned.has_moved {
-            self.record_move(now);
+            self.record_move(now.instant);
         }
     }
 
@@ -462,11 +463,10 @@ impl Queue {
 
         self.abandoned
             .retain(|_, place| now.instant < place.expires_at);
-        self.follow_mesh_time(now);
+        self.reset_if_idle(now);
 
         let mut peers = std::mem::take(&mut self.peers);
         let mut has_any_changed = false;
-        let mut has_other_zone_changed = false;
 
         for (replica_id, mut gone) in
             peers.extract_if(.., |replica_id, _| !registers.contains_key(replica_id))
@@ -482,7 +482,6 @@ impl Queue {
             if has_changed {
                 self.read_head(peer, register, now);
                 horizon.adopt(&peer.head.estimates);
-                has_other_zone_changed |= !peer.head.zone.matches(self.zone);
             }
             if has_changed || peer.skipped_until.is_some() {
                 self.merge_tickets(*replica_id, peer, now.instant);
@@ -494,14 +493,7 @@ impl Queue {
         if has_any_changed {
             self.read_virtual_times();
         }
-
-        // Arrivals keep the floor of the lifts up to date, but another zone's tenants never arrive here.
-        if has_other_zone_changed {
-            let first = self.all.in_order().next().copied();
-            if let Some(first) = first {
-                self.all.raise_floor(first.priority_min);
-            }
-        }
+        self.lifts.review(&self.all, self.clock.peek(now));
     }
 
     /// Replaces the peers' virtual times with those in their current heads.
@@ -556,6 +548,7 @@ impl Queue {
             // Insert before removing, because a tenant without tickets loses its virtual time.
             for ticket in tickets {
                 self.all.insert(*ticket);
+                self.lifts.on_queued(ticket);
             }
             for old in &peer.merged {
                 self.all.remove(old);
@@ -602,7 +595,6 @@ impl Queue {
             .collect();
         self.head.tickets = tickets;
         self.head.workers = workers;
-        self.head.zone = self.zone;
 
         // Repeating a peer's estimates would multiply the gossip by the number of gateways.
         if self

@@ -104,7 +104,7 @@ impl Gateway {
         let assigned = Round::new(&self.queue, openings, &mut requests).run(&[]);
         let started = requests.started;
 
-        self.queue.record_round(&assigned, now.instant);
+        self.queue.record_round(&assigned, now);
         self.queue.skip_idle_peers(&assigned, now.instant);
         self.queue.assert_invariants();
         started
@@ -149,9 +149,6 @@ impl Mesh {
         let gateway = &mut self.gateways[gateway];
         let now = gateway.now(self.elapsed);
 
-        gateway
-            .queue
-            .limit_credit(new.tenant, |id| usage(&self.served, id), now);
         self.arrived.push(gateway.queue.push(new, now));
     }
 
@@ -247,46 +244,6 @@ fn a_tenant_at_one_gateway_gets_as_many_turns_as_a_tenant_at_all() {
             .count(),
         20
     );
-}
-
-#[test]
-fn tenants_that_join_late_do_not_stall_the_first() {
-    for [first, second, third] in [
-        [A, B, tenant(4, -9)],
-        [A.named("x"), A.named("y"), A.named("z")],
-    ] {
-        let mut mesh = Mesh::new();
-        (0..200).for_each(|index| mesh.join(index % 3, request(first, 0, 0)));
-        (0..100).for_each(|_| _ = mesh.offer(1, &[0]));
-
-        // A less urgent tenant has no usage, but must not be the measure for the newcomers.
-        mesh.join(1, request(tenant(5, 10), 10, 0));
-        (0..100).for_each(|_| mesh.join(1, request(second, 0, 0)));
-        (0..100).for_each(|_| mesh.join(1, request(third, 0, 0)));
-        let order = mesh.drain();
-
-        // Each newcomer has a credit of about ten requests. After that, all three take turns.
-        assert!(order[..10].iter().all(|index| *index >= 200), "{order:?}");
-        let turns = order[30..90].iter().filter(|index| **index < 200).count();
-        assert!((17..=23).contains(&turns), "{order:?}");
-    }
-}
-
-#[test]
-fn a_newcomer_that_is_first_to_wait_does_not_stall_a_tenant_that_never_waited() {
-    let mut mesh = Mesh::new();
-    for _ in 0..100 {
-        mesh.join(0, request(A, 0, 0));
-        mesh.offer(1, &[0]);
-    }
-
-    (0..100).for_each(|_| mesh.join(0, request(B, 0, 0)));
-    (0..100).for_each(|_| mesh.join(0, request(A, 0, 0)));
-    let order = mesh.drain();
-
-    // The newcomer has a credit of about ten requests. After that, the two take turns.
-    let turns = order[..40].iter().filter(|index| **index >= 200).count();
-    assert!((13..=17).contains(&turns), "{order:?}");
 }
 
 #[test]

@@ -6,6 +6,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{Instant, Now, micros};
+use crate::tenants::WORK_DECAY_S;
+
+/// The resolution of virtual times. Rounding keeps floating-point noise from changing the register.
+pub(super) const RESOLUTION: Duration = Duration::from_millis(1);
 
 /// An arrival time or a tenant's virtual time, in microseconds on one gateway's [`QueueClock`].
 ///
@@ -19,6 +23,24 @@ pub(crate) struct QueueTime(i64);
 impl QueueTime {
     /// The time that goes before all others.
     pub(super) const MIN: Self = Self(i64::MIN);
+    pub(super) const MAX: Self = Self(i64::MAX);
+
+    /// Returns a tenant's virtual time: the time at which its recent `usage` will have decayed to one token. Unlike the
+    /// usage, it stays constant while the tenant is not served.
+    pub(super) fn from_usage(usage: f64, now: Self) -> Self {
+        if usage <= 1.0 {
+            return Self::MIN;
+        }
+
+        let exact = now + Duration::from_micros((usage.ln() * WORK_DECAY_S * 1e6) as u64);
+        let step = RESOLUTION.as_micros() as i64;
+        Self(exact.0 / step * step)
+    }
+
+    /// The inverse of [`Self::from_usage`].
+    pub(super) fn to_usage(self, now: Self) -> f64 {
+        (self.micros_since(now) as f64 / 1e6 / WORK_DECAY_S).exp()
+    }
 
     /// Returns the microseconds since zero.
     pub(super) const fn as_micros(self) -> i64 {
@@ -38,12 +60,6 @@ impl QueueTime {
     /// Returns the distance between two times, whichever is later.
     pub(super) const fn abs_diff(self, other: Self) -> Duration {
         Duration::from_micros(self.0.abs_diff(other.0))
-    }
-
-    /// Rounds towards zero, to a multiple of `resolution`.
-    pub(super) const fn truncated_to(self, resolution: Duration) -> Self {
-        let step = resolution.as_micros() as i64;
-        Self(self.0 / step * step)
     }
 }
 
