@@ -8,46 +8,64 @@ use covey_prompt::Request;
 
 use super::context::Context;
 use super::grant::Grant;
-use super::queue::{CREDIT, HEAD_LEN, Queue, Ticket};
+use super::queue::{CREDIT, HEAD_LEN, Queue, Ticket, TicketId};
 use crate::tenants::WORK_DECAY_S;
 
-/// The weighted tokens that are left for the keys and tenants at the front of the queue. The others have no limit.
+/// The allowances of the keys and tenants at the front of the queue. The others have no limit.
 #[derive(Debug, Default)]
-pub(super) struct Allowances(Table<u64, f64>);
+pub(super) struct Allowances {
+    /// The weighted tokens that are left, by the ID of the key or the tenant.
+    left: Table<u64, f64>,
+    /// The started requests that may not have been charged to their tenant's usage yet.
+    starts: Vec<Start>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Start {
+    ticket: Ticket,
+    /// The estimated work, in weighted tokens.
+    work: f64,
+}
 
 impl Allowances {
-    /// Allows each tenant to catch up with its heaviest rival, and to pass it by what the rival uses within [`CREDIT`].
-    /// That is far more than one tick's work, unless the tenant's requests are much larger than the rival's.
-    pub(super) fn new(queue: &Queue, context: &Context<'_>) -> Self {
-        let mut by_id = Table::default();
-
+    /// Allows each tenant to catch up with the heaviest one that waits, and to pass it by what that one uses within
+    /// [`CREDIT`]. That is far more than one tick's work, unless requests are large compared with the usage.
+    pub(super) fn renew(
+        &mut self,
+        queue: &Queue,
+        context: &Context<'_>,
+        is_uncharged: impl Fn(TicketId) -> bool,
+    ) {
+        self.left.clear();
         for ticket in queue.own().in_order().take(HEAD_LEN) {
             for id in [ticket.key, ticket.tenant] {
-                if by_id.contains_key(&id) {
-                    continue;
+                if !self.left.contains_key(&id)
+                    && let Some((virtual_time, heaviest)) = queue.all().heaviest(ticket.key, id)
+                {
+                    let now = context.now_with_mesh_time();
+                    let gap = queue.usage_until(virtual_time, id, context.usage(id), now);
+                    let credit = context.usage(heaviest) * CREDIT.as_secs_f64() / WORK_DECAY_S;
+                    self.left.insert(id, gap + credit);
                 }
-                let Some((virtual_time, rival)) = queue.all().heaviest_rival(ticket.key, id) else {
-                    continue;
-                };
-
-                let now = context.now_with_mesh_time();
-                let gap = queue.usage_until(virtual_time, id, context.usage(id), now);
-                let credit = context.usage(rival) * CREDIT.as_secs_f64() / WORK_DECAY_S;
-                by_id.insert(id, gap + credit);
             }
         }
-        Self(by_id)
+
+        for start in std::mem::take(&mut self.starts) {
+            if is_uncharged(start.ticket.id) {
+                self.deduct(start);
+            }
+        }
     }
 
     /// Returns whether a ticket's key and tenant may both start another request.
     pub(super) fn permit(&self, ticket: &Ticket) -> bool {
-        let has_some_left = |id| self.0.get(id).is_none_or(|left| *left > 0.0);
+        let has_some_left = |id| self.left.get(id).is_none_or(|left| *left > 0.0);
         has_some_left(&ticket.key) && has_some_left(&ticket.tenant)
     }
 
     /// Deducts the estimated work of a request that has got a worker.
-    pub(super) fn spend(&mut self, request: &Request, grant: &Grant) {
-        if self.0.is_empty() {
+    pub(super) fn spend(&mut self, ticket: Ticket, request: &Request, grant: &Grant) {
+        if self.left.is_empty() {
             return;
         }
 
@@ -56,17 +74,24 @@ impl Allowances {
         let prompt_tokens = reservation.map_or(0, |reservation| reservation.uncached_tokens);
         let usual_tokens = grant.pool.state.output_tokens().unwrap_or(0);
         let output_tokens = request.expected_output_tokens().min(usual_tokens);
-        let tenant = request.tenant;
-        let work = prompt_tokens.saturating_add(output_tokens) as f64 / tenant.weight;
 
-        for id in std::iter::once(tenant.id).chain(tenant.named_id) {
-            if let Some(left) = self.0.get_mut(&id) {
-                *left -= work;
+        let work = prompt_tokens.saturating_add(output_tokens) as f64 / request.tenant.weight;
+        self.deduct(Start { ticket, work });
+    }
+
+    fn deduct(&mut self, start: Start) {
+        let ticket = start.ticket;
+        let named = (ticket.tenant != ticket.key).then_some(ticket.tenant);
+
+        for id in std::iter::once(ticket.key).chain(named) {
+            if let Some(left) = self.left.get_mut(&id) {
+                *left -= start.work;
                 // The next request is probably as large as this one.
-                if *left < work {
+                if *left < start.work {
                     *left = 0.0;
                 }
             }
         }
+        self.starts.push(start);
     }
 }

@@ -380,11 +380,14 @@ impl Scheduler {
             }
         }
 
-        self.admission.allowances = if self.is_multi_tenant {
-            Allowances::new(&self.queue, context)
+        if self.is_multi_tenant {
+            // A request is charged when it collects its grant.
+            let is_uncharged = |id| self.decided.contains_key(&id);
+            let allowances = &mut self.admission.allowances;
+            allowances.renew(&self.queue, context, is_uncharged);
         } else {
-            Allowances::default()
-        };
+            self.admission.allowances = Allowances::default();
+        }
 
         if !self.entries.is_empty() {
             let responsive = responsive_workers(context);

@@ -119,7 +119,7 @@ impl Requests for Offers<'_> {
 
         if let Ok(grant) = &result {
             let request = &self.entries[&ticket.id].submission.request;
-            self.state.allowances.spend(request, grant);
+            self.state.allowances.spend(*ticket, request, grant);
         }
 
         // Headroom is taken from the prefill worker, if there is one.

@@ -276,15 +276,15 @@ impl FairQueue {
         }
     }
 
-    /// Returns the virtual time and the ID of the heaviest rival of `id`, which is the API key `key` or one of its tenants.
-    pub(crate) fn heaviest_rival(&self, key: u64, id: u64) -> Option<(QueueTime, u64)> {
+    /// Returns the virtual time and the ID of the heaviest among `id` and its rivals, if any. `id` is `key` or its tenant.
+    pub(crate) fn heaviest(&self, key: u64, id: u64) -> Option<(QueueTime, u64)> {
         let queue = self.by_key.get(&key)?;
         let rivals = if id == key {
             &self.classes[&queue.priority_min].keys
         } else {
             &queue.tenants
         };
-        rivals.last().copied().filter(|(_, rival)| *rival != id)
+        rivals.last().copied().filter(|_| rivals.len() > 1)
     }
 
     /// Sets the virtual time of a key or a tenant, if it has queued requests.

@@ -343,13 +343,14 @@ fn a_newcomer_that_never_has_a_backlog_does_not_stall_a_tenant() {
     for clients in [7, 1, 1, 1] {
         cluster.send(clients, &team("b", Rivals::Keys));
         let [a] = observe(&mut cluster, 5, ["a"]);
-        assert!(a.stall <= STALL_MAX, "{a:?}");
+        // The incumbent leads between the newcomer's requests, which counts as a turn while its own are still running.
+        assert!(a.stall <= STALL_MAX + SECOND / 2, "{a:?}");
     }
 }
 
 #[test]
 fn shares_follow_the_weights_even_if_every_turn_takes_longer_than_the_credit() {
-    for (output_tokens, seconds) in [(50, 20), (800, 240)] {
+    for (output_tokens, seconds) in [(50, 20), (400, 120), (800, 240)] {
         for gateway in [0, 1] {
             let call = |label| team(label, Rivals::Keys).with("max_tokens", output_tokens);
             let mut newcomer = call("b").gateway(gateway);
