@@ -134,3 +134,15 @@ fn tenants_keep_slow_engines_as_busy_as_least_connections_does() {
     let loss = loss("tenants-on-slow-engines.toml", LEAST_CONNECTIONS);
     assert!(loss.is_none(), "{loss:?}");
 }
+
+/// In these seeds, a zone with three or four workers hangs next to a zone with one.
+#[test]
+fn a_large_hanging_zone_does_not_flood_its_small_neighbour() {
+    let twins = [Twin::SeparateZones];
+    for seed in [91, 268] {
+        let scenario = RandomScenario::from_seed(seed, &twins).unwrap().scenario();
+        let run = TwinRun::all(&scenario, &twins).unwrap().remove(0);
+
+        assert!(run.loss().is_none(), "seed {seed}: {:?}", run.gaps);
+    }
+}

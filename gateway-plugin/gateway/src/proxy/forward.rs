@@ -6,8 +6,6 @@
 //!
 //! Each attempt also applies the tenant's cache [`Isolation`], which depends on the worker's engine.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,29 +14,25 @@ use axum::http::header::{ACCEPT_ENCODING, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use bytes::Bytes;
-use covey::{Dispatch, End, Failure, Lease, LimitReached, Rejection, Work};
+use covey::{Dispatch, End, Failure, LimitReached, Work};
 use covey_router::Decision;
-use covey_router::engine::EngineKind;
-use covey_router::workers::Worker;
 use hyper::body::Incoming;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{Instrument as _, debug};
+use tokio::time::timeout;
+use tracing::debug;
 
+use super::attempt::{NotSent, hedged_attempt};
 use super::body::{ClientBody, Response, Waiting};
 use super::context::RequestContext;
 use super::events::StreamErrorEncoder;
-use super::exchange::{AttemptOutcome, exchange};
+use super::exchange::AttemptOutcome;
 use super::frontend::Frontend;
 use super::isolation::{Isolation, Protection};
 use super::keep_alive::KeepAlive;
-use super::observer::Observer;
 use super::outgoing::Outgoing;
-use super::prefill::Stopped;
 use super::request::{self, Head};
 use super::rules::Rules;
-use super::watchdog::Watchdog;
 use super::worker_body::WorkerBody;
-use super::{commands, cors, models, prefill, websocket};
+use super::{commands, cors, models, websocket};
 use crate::config::Config;
 use crate::http::connections::ConnectionPermit;
 use crate::http::fault::{self, Fault, error, text};
@@ -50,10 +44,6 @@ use crate::lifecycle::{Lifecycle, Readiness};
 use crate::telemetry::arrival::Arrival;
 use crate::telemetry::record::RequestRecord;
 use crate::telemetry::spans;
-
-/// How long a request that requires isolation waits for its worker's engine type to become known.
-const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
-const DESCRIPTION_POLL: Duration = Duration::from_millis(20);
 
 /// Up to this queue timeout, a queued stream gets no early head. Its rejection is then a real 429, which SDKs retry.
 /// Load balancers and clients commonly tolerate a minute of silence.
@@ -549,204 +539,6 @@ async fn send_with_retries(
         headers.insert(headers::SHOULD_RETRY, HeaderValue::from_static("false"));
     }
     response
-}
-
-/// Why an attempt did not reach a worker.
-enum NotSent {
-    Rejected(Rejection),
-    /// A reload revoked the tenant's access after the request arrived.
-    Revoked(Fault),
-}
-
-/// Waits for a worker. The wait can take minutes, so the tenant's access is checked again after every reload.
-async fn authorized_lease(
-    context: &RequestContext,
-    dispatch: &mut Dispatch,
-) -> Result<Lease, NotSent> {
-    loop {
-        // Subscribing before the check ensures that no reload is missed.
-        let keys_replaced = context.frontend.keys.replaced();
-        request::check_access_again(context, dispatch.request()).map_err(NotSent::Revoked)?;
-
-        let lease = poll_fn(|cx| {
-            let poll = context.record.poll_lease(dispatch, cx);
-            let is_queued = dispatch.is_queued() && !dispatch.is_cold_start();
-            context
-                .in_flight
-                .is_queued
-                .store(is_queued, Ordering::Relaxed);
-            poll
-        });
-
-        // The request's place in the queue belongs to `dispatch`, so it survives the interruption.
-        tokio::select! {
-            biased;
-            () = keys_replaced => {}
-            lease = lease => return lease.map_err(NotSent::Rejected),
-        }
-    }
-}
-
-/// The result of an attempt, with its routing decision.
-type Attempted = Result<(AttemptOutcome, Arc<Decision>), NotSent>;
-
-/// Makes one attempt, and hedges it if its worker seems stuck. If the result is the hedge's, the hedge replaces `dispatch`.
-async fn hedged_attempt(
-    context: &RequestContext,
-    dispatch: &mut Dispatch,
-    outgoing: &Outgoing,
-) -> Attempted {
-    let watchdog = Watchdog::default();
-    let (attempted, hedge) = {
-        let mut original = pin!(attempt(context, dispatch, outgoing, &watchdog));
-        let mut hedge = tokio::select! {
-            biased;
-            attempted = &mut original => return attempted,
-            hedge = watchdog.hedge() => hedge,
-        };
-
-        // Box the future, so that other requests do not pay for its size.
-        let attempted = Box::pin(race(context, original, &mut hedge, outgoing)).await;
-        (attempted, hedge)
-    };
-
-    if !hedge.branch().is_spare() {
-        *dispatch = *hedge;
-    }
-    attempted
-}
-
-/// Runs a hedge beside the `original` attempt, until one of them has output. If one fails, the other one decides.
-async fn race(
-    context: &RequestContext,
-    mut original: Pin<&mut impl Future<Output = Attempted>>,
-    hedge: &mut Dispatch,
-    outgoing: &Outgoing,
-) -> Attempted {
-    let branch = hedge.branch().clone();
-    let watchdog = Watchdog::default();
-    let mut second = pin!(attempt(context, hedge, outgoing, &watchdog));
-
-    tokio::select! {
-        biased;
-        attempted = &mut original => {
-            if attempted.as_ref().is_ok_and(|(outcome, _)| outcome.is_final()) {
-                return attempted;
-            }
-            branch.promote_hedge();
-            drop(attempted);
-            second.await
-        }
-        attempted = &mut second => {
-            match &attempted {
-                Ok((outcome, _)) if outcome.has_output => {
-                    branch.promote_hedge();
-                    return attempted;
-                }
-                Ok((outcome, _)) if outcome.may_have_started() => {}
-                Ok(_) | Err(_) => branch.hedge_refused(),
-            }
-            drop(attempted);
-            original.await
-        }
-    }
-}
-
-/// Makes one attempt: leases a worker, starts a remote prefill if needed, and sends the request.
-async fn attempt(
-    context: &RequestContext,
-    dispatch: &mut Dispatch,
-    outgoing: &Outgoing,
-    watchdog: &Watchdog,
-) -> Attempted {
-    let span = context.record.spans.route();
-    let mut lease = authorized_lease(context, dispatch)
-        .instrument(span.clone())
-        .await?;
-    let mut decision = Arc::clone(lease.decision());
-    spans::record_decision(&span, &decision);
-    drop(span);
-
-    let mut protected = None;
-    if let Some(isolation) = &outgoing.isolation {
-        // This worker may have been unknown when the request arrived.
-        if isolation.is_required && wait_for_engine_kind(lease.worker()).await.is_none() {
-            lease.withdraw();
-            let retryable = AttemptOutcome::retryable(Fault::NoWorker, lease, Failure::Unreachable);
-            return Ok((retryable, decision));
-        }
-        let router = &context.frontend.router;
-        let protection =
-            isolation.protect(router, dispatch.request(), lease.worker(), decision.role);
-        let Some(protection) = protection else {
-            lease.withdraw();
-            if !lease.is_spare() {
-                context.record.rejected(Fault::NotIsolated);
-            }
-            return Ok((AttemptOutcome::fatal(Fault::NotIsolated), decision));
-        };
-        protected = Some(outgoing.protected(protection, decision.role));
-    }
-    let outgoing = protected.as_deref().unwrap_or(outgoing);
-
-    let started = prefill::start(context, dispatch, outgoing, &mut lease, watchdog).await;
-    if started.is_err() {
-        lease.withdraw();
-    }
-    let mut prefilled = match started {
-        Ok(prefilled) => prefilled,
-        Err(Stopped::Rejected(rejection)) => return Err(NotSent::Rejected(rejection)),
-        Err(Stopped::Broken) => return Ok((AttemptOutcome::fatal(Fault::Broken), decision)),
-        Err(Stopped::FailedAbroad(failure)) => {
-            let retryable = AttemptOutcome::retryable(Fault::Broken, lease, failure);
-            return Ok((retryable, decision));
-        }
-    };
-    if let Some(prefilled) = &prefilled {
-        // Report the prefill worker's cache lookup, because that worker processes the prompt.
-        let decision = Arc::make_mut(&mut decision);
-        decision.outcome = prefilled.decision.outcome;
-        decision.chosen.predicted_tokens = prefilled.decision.chosen.predicted_tokens;
-    }
-    if decision.role == covey::Role::Decode
-        && dispatch
-            .first_token_timeout()
-            .is_some_and(|remaining| remaining.is_zero())
-    {
-        // The prefill used up the first-token timeout. Fail here, so that the decode worker is not blamed.
-        lease.withdraw();
-        if !lease.is_spare() {
-            context.record.rejected(Fault::FirstTokenTimeout);
-        }
-        return Ok((AttemptOutcome::fatal(Fault::FirstTokenTimeout), decision));
-    }
-
-    let observer = Observer::new(context, lease);
-    let exchanged = exchange(
-        context,
-        dispatch,
-        outgoing,
-        prefilled.as_mut(),
-        observer,
-        watchdog,
-    )
-    .await;
-    Ok((exchanged, decision))
-}
-
-/// Waits until a worker's engine type is known. A worker with configured models can be selected before that. Returns
-/// `None` on timeout or if the worker goes down.
-async fn wait_for_engine_kind(worker: &Worker) -> Option<&'static EngineKind> {
-    let start = Instant::now();
-    loop {
-        let engine = worker
-            .reported_description()
-            .map(|description| description.engine);
-        if engine.is_some() || worker.health().is_down() || start.elapsed() >= DESCRIPTION_TIMEOUT {
-            return engine;
-        }
-        sleep(DESCRIPTION_POLL).await;
-    }
 }
 
 /// Describes the routing decision in `x-covey-*` response headers.

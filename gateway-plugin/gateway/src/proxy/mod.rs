@@ -9,12 +9,13 @@
 //!
 //! - `models` serves the model list, and `commands` broadcasts engine commands to all workers.
 //! - `keep_alive` keeps silent streams open, and `events` reports errors after a stream has started.
-//! - `watchdog` starts a hedge for an attempt that seems stuck.
+//! - `watchdog` starts a hedge for an attempt that seems stuck, and `attempt` races the two.
 //! - `websocket` routes a handshake like any other request, and `tunnel` then carries the session.
 //!
 //! Worker connections use HTTP/1.1. Responses that the gateway parses are requested without compression.
 
 mod alias;
+mod attempt;
 pub(crate) mod body;
 mod client_connection;
 pub(crate) mod commands;
