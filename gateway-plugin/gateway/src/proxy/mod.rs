@@ -4,8 +4,9 @@
 //! clients ─▶ forward ─▶ keys, upload, alias, request ─▶ Dispatch ─▶ exchange ─▶ worker
 //! clients ◀─────────────────── relay ◀── observer (reads a copy) ◀──────────────────┘
 //! ```
-//! Requests and responses pass through byte for byte, except for the edits in `alias`, `rules`, `isolation` and `prefill`.
-//! Requests never wait for the mesh, so a mesh failure cannot fail them (I11). Other modules handle special cases:
+//! Requests and responses pass through byte for byte, except for the edits in `alias`, `rules`, `isolation` and
+//! `prefill`. Requests never wait for the mesh, so a mesh failure cannot fail them (I11). Other modules handle special
+//! cases:
 //!
 //! - `models` serves the model list, and `commands` broadcasts engine commands to all workers.
 //! - `keep_alive` keeps silent streams open, and `events` reports errors after a stream has started.

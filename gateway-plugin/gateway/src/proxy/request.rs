@@ -1,8 +1,8 @@
 //! Builds the router's [`Request`] from an HTTP request, for both the proxy and the picker.
 //!
 //! Model aliases and the security [`Rules`] are applied first, so the router sees the body that the worker will
-//! receive, except for the cache salt that [`Isolation`] adds to each attempt. A *stored response* is one that an engine
-//! keeps for the Responses API. Requests that refer to one must be routed to that engine.
+//! receive, except for the cache salt that [`Isolation`] adds to each attempt. A *stored response* is one that an
+//! engine keeps for the Responses API. Requests that refer to one must be routed to that engine.
 
 use std::sync::Arc;
 
