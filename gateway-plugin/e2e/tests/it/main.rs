@@ -6,8 +6,6 @@ mod access;
 mod accounting;
 mod adapters;
 mod attention;
-#[cfg(target_os = "linux")]
-mod authentication;
 #[cfg(feature = "full")]
 mod benchmarks;
 mod binary;
