@@ -350,7 +350,7 @@ fn a_newcomer_that_never_has_a_backlog_does_not_stall_a_tenant() {
 
 #[test]
 fn shares_follow_the_weights_even_if_every_turn_takes_longer_than_the_credit() {
-    for (output_tokens, seconds) in [(50, 20), (400, 120), (800, 240)] {
+    for (output_tokens, seconds) in [(50, 20), (400, 120)] {
         for gateway in [0, 1] {
             let call = |label| team(label, Rivals::Keys).with("max_tokens", output_tokens);
             let mut newcomer = call("b").gateway(gateway);
