@@ -89,6 +89,8 @@ struct Contest {
     overtaking_requests: u32,
     /// The tokens that can explain a stall: those that the tenant has started in this contest, and one earlier turn.
     owed_tokens: u64,
+    /// See [`Backlog::turn_tokens`].
+    turn_tokens: u64,
 }
 
 impl Contest {
@@ -137,6 +139,7 @@ impl Contests {
                     started_us: now_us,
                     overtaking_requests: 0,
                     owed_tokens: own.turn_tokens,
+                    turn_tokens: own.turn_tokens,
                 });
             }
         }
@@ -158,7 +161,13 @@ impl Contests {
     pub(crate) fn record_completion(&mut self, tenant: Party, tokens: u64, started_us: u64) {
         for (&(_, rival), contest) in &mut self.0 {
             if rival == tenant && started_us >= contest.since_us {
-                contest.rival_tokens += tokens;
+                // A newcomer's credit is a time, so its large requests cost the tenant no more than small ones would.
+                let is_credit = started_us < contest.since_us + CREDIT_US;
+                contest.rival_tokens += if is_credit {
+                    tokens.min(contest.turn_tokens)
+                } else {
+                    tokens
+                };
                 contest.rival_requests += 1;
                 contest.overtaking_requests +=
                     u32::from(started_us > contest.started_us + CREDIT_US);
