@@ -14,6 +14,10 @@ pub fn parse(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
     }
+    // jiff also reads `12:00:00`, which looks like a time of day.
+    if text.contains(':') {
+        return None;
+    }
 
     let span: Span = text.parse().ok()?;
     span.to_duration(CALENDAR_START).ok()?.try_into().ok()
@@ -51,7 +55,7 @@ mod tests {
 
     #[test]
     fn negative_durations_and_bare_numbers_are_rejected() {
-        for text in ["-1s", "1s ago", "5", "", "s"] {
+        for text in ["-1s", "1s ago", "5", "", "s", "12:00:00"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -50,8 +50,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 fn parse_bytes(text: &str) -> Result<u64, String> {
     let bytes = text.parse().ok().map(|size: ByteSize| size.as_u64());
+    // A bare fraction such as 1.5 was not meant as a number of bytes.
+    let lacks_unit = text.contains('.') && text.parse::<f64>().is_ok();
+
     bytes
-        .filter(|bytes| *bytes <= BYTES_MAX)
+        .filter(|bytes| *bytes <= BYTES_MAX && !lacks_unit)
         .ok_or_else(|| format!("{text:?} is not a size up to 1TiB; for example, use 64MiB or 1GB"))
 }
 
@@ -107,7 +110,7 @@ mod tests {
         ] {
             assert_eq!(parse_bytes(text), Ok(bytes));
         }
-        for bad in ["-1", "", "GB", "1 parsec", "2TiB"] {
+        for bad in ["-1", "", "GB", "1 parsec", "1.5", "2TiB"] {
             assert!(parse_bytes(bad).is_err(), "{bad}");
         }
     }

@@ -293,7 +293,13 @@ impl DerivedEngine {
 }
 
 fn parse_cache_bytes(size: &Value) -> Result<f64, KeyError> {
-    let Ok(ByteSize(bytes)) = text_of(size).parse() else {
+    // A bare fraction such as 19.5 was not meant as a number of bytes.
+    let parsed = if size.is_f64() {
+        None
+    } else {
+        text_of(size).parse().ok()
+    };
+    let Some(ByteSize(bytes)) = parsed else {
         let problem =
             format!("{size} is not a size; use a number with a unit, such as \"19.5GiB\"");
         return Err(KeyError::new("kv_cache_memory", problem));
