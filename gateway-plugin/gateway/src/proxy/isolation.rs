@@ -61,6 +61,8 @@ pub(super) struct Protection {
     pub(super) may_be_rejected: bool,
     /// Whether cached tokens are removed from the response.
     pub(super) redacts: bool,
+    /// Whether the response is JSON or events, whatever its content type says. A transcription can be plain text.
+    expects_json: bool,
 }
 
 impl Isolation {
@@ -162,16 +164,19 @@ impl Isolation {
             });
         }
 
+        let expects_json = request.api.is_some();
         Some(match &self.edits {
             Some(edits) if support != SaltSupport::Absent => Protection {
                 edit: Some(edits.salted.clone()),
                 may_be_rejected: support == SaltSupport::Uncertain,
                 redacts: support == SaltSupport::Uncertain,
+                expects_json,
             },
             edits => Protection {
                 edit: edits.as_ref().and_then(|edits| edits.unsalted.clone()),
                 may_be_rejected: false,
                 redacts: true,
+                expects_json,
             },
         })
     }
@@ -214,28 +219,27 @@ impl Protection {
             headers.remove(name);
         }
 
-        if !is_text(headers) {
+        if !self.is_json(headers) {
             return None;
         }
         // The original length would reveal how many digits were removed.
         headers.remove(CONTENT_LENGTH);
         Some(Box::default())
     }
-}
 
-/// Returns whether a response body may be JSON or events. It is only compressed if the worker has ignored the gateway's
-/// `Accept-Encoding: identity`.
-fn is_text(headers: &HeaderMap) -> bool {
-    const BINARY_TYPES: [&[u8]; 4] = [b"audio/", b"image/", b"video/", b"application/octet-stream"];
+    /// Returns whether a response body is JSON or events. It is only compressed if the worker has ignored the gateway's
+    /// `Accept-Encoding: identity`.
+    fn is_json(&self, headers: &HeaderMap) -> bool {
+        let is_compressed = headers
+            .get(CONTENT_ENCODING)
+            .is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"));
+        let is_other_type = headers.get(CONTENT_TYPE).is_some_and(|value| {
+            let media_type = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
+            !media_type.contains("json") && !media_type.contains("event-stream")
+        });
 
-    let is_compressed = headers
-        .get(CONTENT_ENCODING)
-        .is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"));
-    let is_binary = headers.get(CONTENT_TYPE).is_some_and(|media_type| {
-        let has_prefix = |prefix: &&[u8]| media_type.as_bytes().starts_with(prefix);
-        BINARY_TYPES.iter().any(has_prefix)
-    });
-    !is_compressed && !is_binary
+        !is_compressed && (self.expects_json || !is_other_type)
+    }
 }
 
 /// Returns a warning for each kind of engine on which response times can reveal another tenant's prompts.

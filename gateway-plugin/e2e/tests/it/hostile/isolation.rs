@@ -481,3 +481,18 @@ async fn the_prefill_and_decode_workers_get_the_same_salt() {
     assert!(decoded["cache_salt"].is_string() && decoded["kv_transfer_params"].is_object());
     assert_eq!(prefilled["cache_salt"], decoded["cache_salt"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transcription_that_looks_like_json_is_not_redacted() {
+    const PATH: &str = "/v1/audio/transcriptions";
+    const TEXT: &str = r#"{Man: "Stop, please} and then we left."#;
+    let worker = FakeWorker::for_all_paths(|request| match request.path() {
+        PATH => vec![reply("200 OK", "text/plain", TEXT)],
+        path => Kind::Vllm.describe(path),
+    })
+    .await;
+    let fleet = Fleet::start(&[&worker], ["", ""], &[]).await;
+
+    let response = text_of(fleet.request(A, PATH, &body("secret", false))).await;
+    assert_eq!(response, (200, TEXT.to_owned()));
+}
