@@ -141,6 +141,21 @@ async fn a_hedge_that_fails_does_not_fail_the_request() {
     join_all(failures.map(case)).await;
 }
 
+/// Hazard: a zone lends only workers with room, so a neighbour that is always busy never serves a hedge.
+#[tokio::test]
+async fn a_request_leaves_a_stalled_zone_for_a_busy_one_in_the_end() {
+    let zones = "zone = 'eu'\nw0.zone = 'eu'\nw1.zone = 'us'\nw1.slots = 10";
+    let (gateway, engines) = start(&[zones]).await;
+    engines[1].state().response = None;
+    engines[1].state().running = 9;
+    engines[0].state().running = 1;
+    engines[0].state().is_generating = false;
+    outlast_stall_detection(&engines[0]).await;
+
+    assert_served(tokio::spawn(text_of(request(&gateway, false)))).await;
+    assert_eq!(accepted(&engines), [1, 1]);
+}
+
 #[tokio::test]
 async fn the_hedge_serves_a_request_whose_first_attempt_breaks() {
     let (gateway, engines) = start(&[]).await;

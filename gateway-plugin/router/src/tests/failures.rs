@@ -692,6 +692,20 @@ fn no_request_is_hedged_if_the_workers_of_a_paused_pool_stall_one_after_the_othe
     assert!(hedge(&mut dispatch, &lease).is_some());
 }
 
+/// Hazard: a client cancels during a prefill, and the idle worker then has no chance to show progress.
+#[test]
+fn a_worker_that_was_left_before_it_stalled_takes_a_hedge() {
+    let fleet = Fleet::new(2);
+    let (mut dispatch, lease, [own, other]) = start_on_pair(&fleet);
+    for running in [2, 2, 0] {
+        fleet.wait_ms(1_000);
+        report(&fleet.router, other, &gauges(running, 0, 1));
+    }
+    fleet.stall(own);
+
+    assert!(hedge(&mut dispatch, &lease).is_some());
+}
+
 #[test]
 fn a_request_is_hedged_once_and_runs_on_at_most_two_engines() {
     let fleet = Fleet::new(4);

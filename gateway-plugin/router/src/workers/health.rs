@@ -67,6 +67,7 @@ struct History {
     reported_at: Instant,
     /// Time under load since the last progress.
     stalled_for: Duration,
+    lacks_progress: bool,
 }
 
 impl Health {
@@ -120,10 +121,10 @@ impl Health {
         self.is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the engine has had requests without making progress, and has made none since. Unlike
-    /// [`Self::is_stalled`], this holds from the first such report, and still holds once the requests have left.
+    /// Returns whether the engine has requests and makes no progress, or has made none since a stall. Unlike
+    /// [`Self::is_stalled`], this holds from the first such report, and still holds once a stall's requests have left.
     pub(crate) fn lacks_progress(&self) -> bool {
-        !self.stalled_for().is_zero()
+        self.history.lock().lacks_progress
     }
 
     /// Returns for how long the engine has had requests since its last progress.
@@ -249,7 +250,10 @@ impl Health {
             history.stalled_for += (now - previous_at).min(interval_max);
         }
 
-        let is_stalled = is_loaded && history.stalled_for >= timeout;
+        let has_timed_out = history.stalled_for >= timeout;
+        history.lacks_progress = has_timed_out || (is_loaded && !history.stalled_for.is_zero());
+
+        let is_stalled = is_loaded && has_timed_out;
         let transition = if is_stalled {
             Transition::Stalled
         } else {

@@ -9,21 +9,8 @@ use covey_router::probes::SILENCE_CHECK_DELAY;
 use covey_router::{Failure, micros};
 
 use super::super::{Served, World};
-use super::requests::{InFlight, Reply, Stage};
+use super::requests::{InFlight, Race, Reply, Stage};
 use super::{Service, Signal};
-
-/// The part that an entry plays while its request is hedged.
-#[derive(Clone, Copy)]
-pub(super) enum Race {
-    Original {
-        hedge_id: usize,
-    },
-    Hedge {
-        original_id: usize,
-        /// The request's record as it would be if the hedge won.
-        served: Served,
-    },
-}
 
 impl Service {
     /// Returns the record in which an attempt notes its worker, cache hit and first token.

@@ -15,11 +15,10 @@ use covey_engine::Job;
 use covey_router::{Failure, Rejection};
 use covey_status::own::{FinishedRequest, RequestOutcome};
 
-use super::super::{Process, World};
+use super::super::{Process, Served, World};
 use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
-use super::hedging::Race;
 use crate::compare::{Candidate, Method};
 use crate::scenario::{PathFault, WorkerRole};
 
@@ -114,6 +113,19 @@ impl InFlight {
     pub(super) fn tokens(&self) -> u64 {
         u64::from(self.job.prompt_tokens() + self.job.output_tokens())
     }
+}
+
+/// The part that an entry plays while its request is hedged.
+#[derive(Clone, Copy)]
+pub(super) enum Race {
+    Original {
+        hedge_id: usize,
+    },
+    Hedge {
+        original_id: usize,
+        /// The request's record as it would be if the hedge won.
+        served: Served,
+    },
 }
 
 /// A request's connection from its gateway to a worker.
