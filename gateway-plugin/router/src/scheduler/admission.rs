@@ -360,7 +360,7 @@ impl Admission<'_> {
 
         match comparison.run(|selection, ranking| self.apply_rules(selection, ranking, checks)) {
             Ok(Ok(Some(choice))) => Ok(choice),
-            Ok(Ok(None)) if attempt.awaits_room => Err(NotStarted::Rejected(Rejection::QueueFull)),
+            Ok(Ok(None)) if attempt.is_hedge => Err(NotStarted::Rejected(Rejection::QueueFull)),
             Ok(Ok(None)) => {
                 let at_home = Attempt {
                     stays_home: true,

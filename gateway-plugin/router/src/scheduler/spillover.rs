@@ -8,7 +8,8 @@
 //! - A new conversation leaves if it would have to queue, or if every local worker is saturated.
 //! - After a local worker has failed a request, its retry leaves too, because the whole zone may be affected. For the same
 //!   reason, a request that has failed in another zone stays at home.
-//! - A stall is only a guess, so at first a request or its hedge gets no more than the room that other zones have.
+//! - A stall is only a guess, so a request or its hedge gets no more than the room that other zones have. If they have
+//!   none, a gateway still sends each of their workers one hedge at a time, so that its requests do not hang for good.
 //!
 //! None of this applies to a follow-up that goes to its cached conversation, or if the local workers are down or keep
 //! failing. The scorer handles those cases.
@@ -90,7 +91,12 @@ impl<'a> Spillover<'a> {
             return false;
         }
 
-        (selection.attempt.awaits_room || workers.any_local_stalled()) && !self.has_room(worker)
+        let is_limited_to_room = if selection.attempt.is_hedge {
+            worker.local_load().requests > 0
+        } else {
+            workers.any_local_stalled()
+        };
+        is_limited_to_room && !self.has_room(worker)
     }
 
     /// Returns the best of a few remote workers that have room and that `accepts` agrees to.

@@ -39,8 +39,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) has_failed_abroad: bool,
     /// Whether only local workers are eligible, even if they are stalled.
     pub(crate) stays_home: bool,
-    /// Whether the attempt is a hedge that can wait until a remote worker has room.
-    pub(crate) awaits_room: bool,
+    /// Whether another attempt of the request is still running.
+    pub(crate) is_hedge: bool,
     /// Shortest context that has not rejected the request.
     pub(crate) context_tokens_min: u64,
     pub(crate) waited: Duration,

@@ -5,7 +5,6 @@
 //! and only if it could also be retried after a crash.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use covey_prompt::Work;
 use tracing::debug;
@@ -33,7 +32,8 @@ impl Dispatch {
     #[doc(hidden)]
     pub fn lacks_progress(&self, worker: &Worker, sent_at: Instant) -> bool {
         // An engine's metrics can stand still until a long prefill ends, which is just when keep-alives are needed.
-        let prefill_time = self.prefill_time_max(worker);
+        let prompt_tokens = self.request.expected_prompt_tokens();
+        let prefill_time = worker.prefill_rate().time_max_for(prompt_tokens);
         let is_overdue =
             self.is_stalled_at(worker) && worker.health().stalled_for() >= prefill_time;
 
@@ -58,24 +58,13 @@ impl Dispatch {
         let model = fleet.models().find(self.model_name().as_deref())?;
         let mut hedge = self.fork(worker, &fleet);
         let avoided = self.workers_without_progress(worker, &fleet, model);
-
-        // Other zones protect their own clients, but not at the price of a request that hangs for good (I20).
-        let patience =
-            self.dispatcher.config.load().stall_timeout() + self.prefill_time_max(worker);
-        let awaits_room = self.dispatcher.clock.since(sent_at) < patience;
-
-        hedge.reserve(&avoided, awaits_room, &fleet, model)?;
+        hedge.reserve(&avoided, &fleet, model)?;
         withdraw_retry(&self.dispatcher, model.pool(), &self.request).ok()?;
 
         debug!(parent: &self.span, worker = %worker.id(), "worker seems stuck, and the attempt is hedged");
         self.branch.start_race();
         self.retries.count_attempt();
         Some(hedge)
-    }
-
-    fn prefill_time_max(&self, worker: &Worker) -> Duration {
-        let prompt_tokens = self.request.expected_prompt_tokens();
-        worker.prefill_rate().time_max_for(prompt_tokens)
     }
 
     fn is_stalled_at(&self, worker: &Worker) -> bool {
@@ -148,13 +137,12 @@ impl Dispatch {
     fn reserve(
         &mut self,
         avoided: &[WorkerNo],
-        awaits_room: bool,
         fleet: &FleetSnapshot,
         model: &Model,
     ) -> Option<()> {
         let next = Attempt {
             number: self.retries.next().number,
-            awaits_room,
+            is_hedge: true,
             ..self.current_attempt()
         };
         let mut lease = self.start_on_healthy(&next, avoided, fleet, model)?;
