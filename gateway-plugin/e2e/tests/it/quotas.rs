@@ -195,6 +195,33 @@ async fn audio_is_not_charged_as_if_it_were_text() {
     assert_eq!(join_all(uploads).await, [200; 10]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn introducing_keys_refuses_only_the_queued_requests_without_a_valid_one() {
+    let worker = FakeWorker::start(|_| vec![Step::Await, chat_json("Hi")]).await;
+    let gateway = gateway(&[&worker], &["w0.slots = 1"]).await;
+    let send = |key: &str| {
+        let request = gateway.post(CHAT).bearer_auth(key);
+        tokio::spawn(status_of(request.json(&chat_body("x", false))))
+    };
+
+    let _running = ["a", "b", "c"].map(send);
+    until("the engine is full", || worker.requests().len() == 3).await;
+    let valid = send(&secret_text(0));
+    let invalid = send("wrong");
+    until_metric(&gateway, "covey_gateway_waiting_requests", &[], 2.0).await;
+
+    let keys = keys(&[""]);
+    let path = gateway.dir.path().join("covey.toml");
+    let settings = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, format!("{}\n{settings}", keys.setting)).unwrap();
+    let reloaded = response_of(gateway.admin_post("/reload")).await;
+    assert_eq!(reloaded.status(), 200);
+    assert_eq!(invalid.await.unwrap(), 401);
+
+    worker.release(4);
+    assert_eq!(valid.await.unwrap(), 200);
+}
+
 #[tokio::test]
 async fn queued_requests_are_refused_when_their_key_loses_access() {
     const WAITING: &str = "covey_model_waiting_requests";

@@ -236,11 +236,16 @@ impl Keys {
     }
 
     /// Returns the current settings of the key that a request arrived with, or `None` if it still needs no key.
+    /// `unchecked` is the key that the request presented while authentication was off.
     ///
     /// # Errors
     /// [`Fault::InvalidKey`] if the key has been revoked, or if the request has none and keys are now required.
     /// [`Fault::KeysMissing`] while the keys are locked.
-    pub(crate) fn current(&self, original: Option<&ApiKey>) -> Result<Option<Arc<ApiKey>>, Fault> {
+    pub(crate) fn current(
+        &self,
+        original: Option<&ApiKey>,
+        unchecked: Option<&[u8]>,
+    ) -> Result<Option<Arc<ApiKey>>, Fault> {
         if self.is_locked() {
             return Err(Fault::KeysMissing);
         }
@@ -250,10 +255,12 @@ impl Keys {
             return Ok(None);
         }
 
-        match original.and_then(|original| keys.get(&original.secret)) {
-            Some(key) => Ok(Some(Arc::clone(&key.settings))),
-            None => Err(Fault::InvalidKey),
-        }
+        let key = match original {
+            Some(original) => keys.get(&original.secret),
+            None => unchecked.and_then(|text| keys.get(&Secret::new(text))),
+        };
+        let key = key.ok_or(Fault::InvalidKey)?;
+        Ok(Some(Arc::clone(&key.settings)))
     }
 
     /// Completes when a WebSocket session that was opened with this key, or without one, would be refused.
@@ -262,7 +269,7 @@ impl Keys {
             // Subscribing before the check ensures that no reload is missed.
             let replaced = self.replaced();
 
-            match self.current(opened_with) {
+            match self.current(opened_with, None) {
                 Ok(Some(key)) if !key.allows_websockets() => return,
                 Ok(_) => replaced.await,
                 Err(_) => return,

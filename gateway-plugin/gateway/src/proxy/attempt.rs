@@ -109,7 +109,7 @@ async fn attempt(
     watchdog: &Watchdog,
 ) -> Attempted {
     let span = context.record.spans.route();
-    let mut lease = authorized_lease(context, dispatch)
+    let mut lease = authorized_lease(context, dispatch, outgoing.unchecked_key.as_deref())
         .instrument(span.clone())
         .await?;
     let mut decision = Arc::clone(lease.decision());
@@ -187,11 +187,13 @@ async fn attempt(
 async fn authorized_lease(
     context: &RequestContext,
     dispatch: &mut Dispatch,
+    unchecked_key: Option<&[u8]>,
 ) -> Result<Lease, NotSent> {
     loop {
         // Subscribing before the check ensures that no reload is missed.
         let keys_replaced = context.frontend.keys.replaced();
-        request::check_access_again(context, dispatch.request()).map_err(NotSent::Revoked)?;
+        request::check_access_again(context, dispatch.request(), unchecked_key)
+            .map_err(NotSent::Revoked)?;
 
         let lease = poll_fn(|cx| {
             let poll = context.record.poll_lease(dispatch, cx);

@@ -71,6 +71,7 @@ pub(crate) async fn broadcast<B: From<String>>(
         forwards_client_key: false,
         is_administrative: true,
         upgrade: None,
+        unchecked_key: None,
         isolation: None,
         protection: Default::default(),
     };

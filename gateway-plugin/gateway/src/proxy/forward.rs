@@ -37,7 +37,7 @@ use crate::config::Config;
 use crate::http::connections::ConnectionPermit;
 use crate::http::fault::{self, Fault, error, text};
 use crate::http::headers::{self, Authorization};
-use crate::http::keys::{Identity, Key};
+use crate::http::keys::{Identity, Key, presented_key};
 use crate::http::routes::{self, Endpoint, Route};
 use crate::http::upload::{self, Buffer, Upload};
 use crate::lifecycle::{Lifecycle, Readiness};
@@ -335,6 +335,10 @@ async fn prepare(
         removes_transfers: !config.allows_transfer_fields,
         has_prefill_workers: context.frontend.router.fleet_snapshot().has_transfers(),
     };
+    let unchecked_key = match rules.key {
+        Some(_) => None,
+        None => presented_key(&parts.headers).map(Box::from),
+    };
     let client_sent_id = parts.headers.contains_key(headers::REQUEST_ID);
     rules.edit_headers(&mut parts.headers);
 
@@ -384,6 +388,7 @@ async fn prepare(
     let outgoing = Outgoing {
         headers,
         forwards_client_key: forwards_key(config),
+        unchecked_key,
         is_administrative: request.work == Work::Administration,
         method: parts.method,
         path,

@@ -22,6 +22,8 @@ pub(super) struct Outgoing {
     pub(super) body: Upload,
     /// Whether `headers` pass the client's API key through. A key configured for a worker still replaces it.
     pub(super) forwards_client_key: bool,
+    /// The key that the client presented while authentication was off. A reload may introduce keys before it is sent.
+    pub(super) unchecked_key: Option<Box<[u8]>>,
     /// Whether this is an engine admin request, which may need a different key than inference does.
     pub(super) is_administrative: bool,
     /// For a WebSocket handshake, resolves to the client's connection after the upgrade.
@@ -59,6 +61,7 @@ impl Outgoing {
             headers,
             body,
             upgrade: self.upgrade.clone(),
+            unchecked_key: None,
             isolation: None,
             protection,
             ..*self

@@ -241,17 +241,22 @@ fn finish_and_authorize(
     Ok(())
 }
 
-/// Checks a request that has already been accepted against the current API keys.
+/// Checks a request that has already been accepted against the current API keys. `unchecked_key` is the key that it
+/// presented while authentication was off.
 ///
 /// # Errors
 /// [`Fault::InvalidKey`] if its key has been revoked, and [`Fault::ModelNotFound`] if the key has lost the model.
-pub(super) fn check_access_again(context: &RequestContext, request: &Request) -> Result<(), Fault> {
+pub(super) fn check_access_again(
+    context: &RequestContext,
+    request: &Request,
+    unchecked_key: Option<&[u8]>,
+) -> Result<(), Fault> {
     let original = context.in_flight.key().map(Arc::as_ref);
-    let current = context.frontend.keys.current(original)?;
+    let current = context.frontend.keys.current(original, unchecked_key)?;
 
-    if let (Some(original), Some(current)) = (original, current)
+    if let Some(current) = current
         && current.models.is_some()
-        && current.models != original.models
+        && original.is_none_or(|original| original.models != current.models)
         && !allows_model(&current, context, request)
     {
         return Err(Fault::ModelNotFound);
