@@ -71,7 +71,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "median-without-self",
-        found_by: FoundBy::Swarm(80),
+        found_by: FoundBy::Swarm(81),
         description: "P7 off: a gateway has no vote in its own median, so it follows a single peer with a wrong time",
     },
     Mutant {

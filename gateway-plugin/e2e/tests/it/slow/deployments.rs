@@ -86,7 +86,8 @@ impl Deployment {
             let mut requests = JoinSet::new();
             for number in 0..count {
                 fields["messages"] = chat(MODEL, number / 2, 200)["messages"].take();
-                let key = char::from(TENANTS[number % 3]).to_string().repeat(48);
+                // Tenants share no prompts, so both copies of a prompt have the same key.
+                let key = char::from(TENANTS[number / 2 % 3]).to_string().repeat(48);
                 let request = client
                     .post(&urls[number % 2])
                     .bearer_auth(key)
