@@ -99,8 +99,7 @@ impl ClientGate {
             if !config.needs_key_check() {
                 *check = None;
             } else if check.is_none() {
-                let check = check.insert(KeyCheck::default());
-                check.observe(&self.observation(&status, &view));
+                *check = Some(KeyCheck::serving(&self.observation(&status, &view)));
             }
         });
     }

@@ -106,6 +106,18 @@ pub struct KeyCheck {
 }
 
 impl KeyCheck {
+    /// Starts the check at a gateway that is already serving, after a reload has found its zone without keys. Reports are
+    /// up to a second old, so a known peer that turns out to have keys is taken to be introducing them.
+    #[must_use]
+    pub fn serving(mesh: &MeshObservation<'_>) -> Self {
+        let mut check = Self {
+            access: Access::Open,
+            ..Self::default()
+        };
+        check.remember_peers(mesh);
+        check
+    }
+
     /// Returns the current decision.
     #[must_use]
     pub const fn access(&self) -> Access {

@@ -170,3 +170,19 @@ fn only_keys_in_a_different_named_zone_or_on_a_departed_peer_are_ignored() {
     rig.connect("departed").left = true;
     assert_eq!(rig.after(0), Access::Open);
 }
+
+#[test]
+fn a_late_report_does_not_close_a_gateway_whose_reload_was_accepted() {
+    let mut rig = Rig::new();
+    rig.report("peer", NO_KEYS, 100);
+    rig.check = KeyCheck::serving(&MeshObservation {
+        status: &rig.status,
+        view: &rig.view,
+        uptime: rig.uptime,
+        has_joined: true,
+    });
+
+    rig.report("peer", KEYS, 101);
+    assert_eq!(rig.after(1), Access::Open);
+    assert!(rig.check.problem().is_some());
+}
