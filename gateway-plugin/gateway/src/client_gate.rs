@@ -112,12 +112,19 @@ impl ClientGate {
             self.until(|access| !matches!(access, None | Some(Access::Closed)))
                 .await;
 
-            // An open gateway can stay so for months. It makes do with what the dashboard's snapshots keep cached.
-            let (view, status) = if self.access() == Some(Access::Open) {
-                (mesh.view(), mesh.status())
-            } else {
-                (mesh.fresh_view().await, mesh.fresh_status().await)
-            };
+            // An open gateway can stay so for months. It makes do with what the dashboard's snapshots keep cached, until
+            // a peer has keys. That peer's age then decides, and a cached view would understate it.
+            let mut view = mesh.view();
+            let mut status = mesh.status();
+            let sees_keys = !self
+                .observation(&status, &view)
+                .peers_with_keys()
+                .is_empty();
+            if sees_keys || self.access() != Some(Access::Open) {
+                view = mesh.fresh_view().await;
+                status = mesh.fresh_status().await;
+            }
+
             self.update(|check| {
                 if let Some(check) = check {
                     check.observe(&self.observation(&status, &view));
