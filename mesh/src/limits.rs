@@ -14,13 +14,9 @@ use crate::time::millis;
 // --- Frames ---
 
 /// The newest wire version that this build supports. A link uses the highest version that both ends support.
-pub const WIRE_VERSION: u16 = 6 + cfg!(feature = "next-wire") as u16;
-/// The oldest wire version that this build supports. Matches the previous release, if there is one.
+pub const WIRE_VERSION: u16 = 6;
+/// The oldest wire version that this build supports. Matches the previous release.
 pub const WIRE_VERSION_MIN: u16 = 6;
-const _: () = assert!(
-    cfg!(debug_assertions) || !cfg!(feature = "next-wire"),
-    "only tests run the next wire version (feature `next-wire`)"
-);
 /// Maximum frame size.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Senders stop adding ops or chain content to a frame once it reaches this size.

@@ -1059,9 +1059,6 @@ impl Node {
             reads_events: self.feeds.can_read_any(),
             is_leaving: self.workers.has_left,
             zone: self.config.zone.as_ref().map(ZoneName::to_string),
-            // The upgrade test builds a future wire version, which has this extra field.
-            #[cfg(feature = "next-wire")]
-            added: crate::wire::added(),
         };
         self.ctx
             .send(to, Class::Control, &Message::Exchange(Box::new(exchange)));

@@ -47,9 +47,6 @@ impl LoadRegister {
             is_listed: self.listing.is_listed,
             can_read_events: self.listing.can_read_events,
             is_remote: self.listing.is_remote,
-            // The upgrade test builds a future wire version, which has this extra field.
-            #[cfg(feature = "next-wire")]
-            added: crate::wire::added(),
         }
     }
 

@@ -99,16 +99,8 @@ pub(crate) struct Exchange {
     #[serde(rename = "leaves")]
     pub is_leaving: bool,
     /// The sender's zone. Fields are identified by position, so only the last one can be left out.
-    #[serde(default)]
-    #[cfg_attr(
-        not(feature = "next-wire"),
-        serde(skip_serializing_if = "Option::is_none")
-    )]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// An extra field that tests use to simulate the next wire version.
-    #[cfg(feature = "next-wire")]
-    #[serde(default)]
-    pub added: Vec<(String, u64)>,
 }
 
 /// Refuses a peer because it belongs to a different cluster.
@@ -263,16 +255,8 @@ pub(crate) struct LoadRow {
     #[serde(default)]
     pub non_streaming_tokens: u64,
     /// Whether the worker is in another zone than the sender.
-    #[serde(default)]
-    #[cfg_attr(
-        not(feature = "next-wire"),
-        serde(skip_serializing_if = "std::ops::Not::not")
-    )]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_remote: bool,
-    /// An extra field that tests use to simulate the next wire version.
-    #[cfg(feature = "next-wire")]
-    #[serde(default)]
-    pub added: Vec<(String, u64)>,
 }
 
 /// One of the sender's named registers.
@@ -472,12 +456,6 @@ impl Message {
 
         decode_envelope(body)
     }
-}
-
-/// Returns a non-default value for the fields that simulate the next wire version.
-#[cfg(feature = "next-wire")]
-pub(crate) fn added() -> Vec<(String, u64)> {
-    vec![("added".to_owned(), u64::MAX)]
 }
 
 /// Returns the name of a frame's message type without decoding the frame. Used in traces.

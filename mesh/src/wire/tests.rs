@@ -63,8 +63,6 @@ fn messages() -> Vec<(&'static str, Message)> {
         reads_events: true,
         is_leaving: false,
         zone: Some("eu".to_owned()),
-        #[cfg(feature = "next-wire")]
-        added: crate::wire::added(),
     };
     let load = LoadRow {
         worker: "w".into(),
@@ -76,8 +74,6 @@ fn messages() -> Vec<(&'static str, Message)> {
         is_listed: true,
         can_read_events: false,
         is_remote: true,
-        #[cfg(feature = "next-wire")]
-        added: crate::wire::added(),
     };
     let pending = |removed| PendingRow {
         worker: "w".to_owned(),

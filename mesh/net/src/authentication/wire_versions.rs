@@ -21,16 +21,9 @@ pub struct WireVersions {
 impl WireVersions {
     /// Returns the versions that this build supports.
     #[must_use]
-    pub fn local() -> Self {
-        // Upgrade tests set this variable to get a gateway that is too new for its peers, without a third build.
-        let is_ahead =
-            cfg!(feature = "next-wire") && std::env::var_os("COVEY_NEXT_WIRE_ONLY").is_some();
+    pub const fn local() -> Self {
         Self {
-            min: if is_ahead {
-                WIRE_VERSION
-            } else {
-                WIRE_VERSION_MIN
-            },
+            min: WIRE_VERSION_MIN,
             max: WIRE_VERSION,
         }
     }

@@ -102,12 +102,7 @@ impl Service {
         let mut members = LiveMembers::default();
         let mut settled_at = self.now();
         for generation in 0.. {
-            let keys = vec![
-                #[cfg(feature = "next-wire")]
-                ("added".to_owned(), "ignored by older versions".to_owned()),
-            ];
-
-            match spawn_chitchat(self.chitchat_config(generation), keys, &self.tunnel).await {
+            match spawn_chitchat(self.chitchat_config(generation), Vec::new(), &self.tunnel).await {
                 Ok(handle) => {
                     let ended = self.watch(&handle, &mut members, settled_at, changes).await;
                     handle.abort();
