@@ -57,6 +57,12 @@ impl Hlc {
         }
     }
 
+    /// Returns the reading that is `step_ms` later, or earlier if `step_ms` is negative.
+    #[must_use]
+    pub const fn shifted(self, step_ms: i64) -> Self {
+        Self::new(self.ms().saturating_add_signed(step_ms), self.counter())
+    }
+
     /// Returns the packed representation, which sorts like the readings.
     #[must_use]
     pub const fn to_bits(self) -> u64 {

@@ -96,6 +96,17 @@ impl DiffReply {
             .map(|(worker, record)| (worker, &record.incarnation))
     }
 
+    /// Returns the worker records, including tombstones.
+    #[must_use]
+    pub fn records(&self) -> &[(WorkerId, WorkerRecord)] {
+        &self.workers
+    }
+
+    /// Returns the worker records for editing, which the conversion of an old state file needs.
+    pub fn records_mut(&mut self) -> &mut [(WorkerId, WorkerRecord)] {
+        &mut self.workers
+    }
+
     /// Returns whether the reply contains neither worker records nor coverage.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -65,6 +65,22 @@ impl Replica {
         (section, resume_after)
     }
 
+    /// Builds a section without coverage, from the records that hold labels or a removal.
+    #[must_use]
+    pub fn commands_section(&self) -> Section {
+        let mut reply = DiffReply::default();
+        for (id, worker) in self.entries(None) {
+            if worker.record.commanded_at().is_some() {
+                reply.workers.push((id.clone(), worker.record.clone()));
+            }
+        }
+
+        Section {
+            chunks: Vec::new(),
+            reply,
+        }
+    }
+
     /// Merges a saved section into the replica.
     ///
     /// # Errors

@@ -12,10 +12,13 @@ use crate::digest::Digest;
 use crate::id::{Incarnation, WorkerId};
 use crate::lattice::{Lattice, Merged, merge_max};
 use crate::mutant;
-use crate::timestamp::{Hlc, Timestamp};
+use crate::timestamp::Timestamp;
 
 /// Separates a label's key from a value that is a mesh time in milliseconds, as in `drained=@1764000000000`.
 pub const TIME_MARKER: &str = "=@";
+/// The label of a worker that gets no new requests from any gateway. With a grace period, the label is `drained=@END`,
+/// where `END` is a mesh time in milliseconds.
+pub const DRAINED: &str = "drained";
 
 /// A worker's labels. Within an incarnation, they form a last-writer-wins register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,10 +30,18 @@ pub struct WorkerMeta {
 }
 
 impl WorkerMeta {
+    /// Returns the labels that still apply after the engine restarts, such as the settings of an added worker. Only a
+    /// drain ends with its engine.
+    #[must_use]
+    pub fn lasting_labels(&self) -> Vec<Arc<str>> {
+        let is_drain = |label: &str| label.split('=').next() == Some(DRAINED);
+        let lasting = self.labels.iter().filter(|label| !is_drain(label));
+        lasting.cloned().collect()
+    }
+
     /// Moves the timestamp, and every label's [time](TIME_MARKER), to a mesh time that is `step_ms` later.
     pub fn shift_times(&mut self, step_ms: i64) {
-        let hlc = self.timestamp.hlc;
-        self.timestamp.hlc = Hlc::new(hlc.ms().saturating_add_signed(step_ms), hlc.counter());
+        self.timestamp.hlc = self.timestamp.hlc.shifted(step_ms);
 
         for label in &mut self.labels {
             if let Some((key, value)) = label.split_once(TIME_MARKER)
@@ -67,6 +78,16 @@ impl WorkerRecord {
             meta: None,
             removed_at: None,
         }
+    }
+
+    /// Returns when the worker was removed or, if it is present, when its labels were last set. Returns `None` if the
+    /// record holds neither, so that a probe could restore all of it.
+    #[must_use]
+    pub fn commanded_at(&self) -> Option<Timestamp> {
+        if self.incarnation.is_removed() {
+            return self.removed_at;
+        }
+        self.meta.as_ref().map(|meta| meta.timestamp)
     }
 
     /// Hashes the worker's ID and all fields of the record, using an encoding that is the same on every replica.

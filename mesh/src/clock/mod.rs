@@ -171,10 +171,10 @@ impl MeshClock {
         MeshMs(read_ms(now, self.offset_us))
     }
 
-    /// Continues the time of a state file. Of several sections, the latest counts, so that no saved timestamp is in the
-    /// future.
-    pub(crate) fn resume_at(&mut self, now: MonoTime, time: MeshMs, is_first_section: bool) {
-        if is_first_section || time > self.time(now) {
+    /// Continues the time of a state file. Of several files or sections, the latest counts, so that no saved timestamp
+    /// is in the future.
+    pub(crate) fn resume_at(&mut self, now: MonoTime, time: MeshMs) {
+        if self.source < Source::File || time > self.time(now) {
             self.offset_us = offset_us(now, time.0);
             self.proposed_offset_us = self.offset_us;
         }

@@ -231,8 +231,13 @@ impl Logs {
 
         self.content.stop_waiting(writer);
         self.observe_timestamp(timestamp);
+
+        // A restored command keeps the time at which the operator gave it, which says nothing about replication lag.
+        let is_restored =
+            matches!(received.op, Op::Worker(_)) && timestamp.hlc.ms() < writer.started_ms();
+        let age_ms = ctx.time.0.saturating_sub(timestamp.hlc.ms());
         ctx.record_event(MeshEvent::Applied {
-            delay_ms: ctx.time.0.saturating_sub(timestamp.hlc.ms()),
+            delay_ms: if is_restored { 0 } else { age_ms },
         });
         self.record_applied(
             ctx,

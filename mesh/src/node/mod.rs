@@ -33,7 +33,7 @@ use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde_bytes::ByteBuf;
 
 use self::pace::{Advertised, Pace};
-pub use self::saved::{MalformedSection, Restore, Save};
+pub use self::saved::{MalformedSection, Restore, Save, convert_format_1};
 use crate::class::Class;
 use crate::clock::{MeshClock, Reading};
 use crate::context::Context;
@@ -53,7 +53,7 @@ use crate::observe::observer::Observer;
 use crate::observe::pages;
 use crate::output::{NewReplicaId, Output};
 use crate::phase::Phase;
-use crate::repair::Repair;
+use crate::repair::{Repair, SavedState};
 use crate::reports::inspection::{Page, Query};
 use crate::reports::seeds::SeedView;
 use crate::reports::status::{LinkQuality, Status};
@@ -67,6 +67,7 @@ use crate::wire::{
 };
 use crate::workers::Workers;
 use crate::workers::idle_placements::expire_idle;
+use crate::workers::saved_commands::SavedCommands;
 use crate::workers::unlisted::Unlisted;
 
 /// How far two monotonic clocks can drift apart while a peer holds an echo.
@@ -93,6 +94,8 @@ pub struct Node {
     pub(crate) loads: Loads,
     /// Converts local events about workers into ops.
     pub(crate) workers: Workers,
+    /// Operators' commands from a state file or a discarded replica.
+    commands: SavedCommands,
     /// Removes the workers that are gone.
     unlisted: Unlisted,
     /// The summaries that gateways send each other for dashboards.
@@ -124,6 +127,7 @@ impl Node {
             feeds: Feeds::default(),
             loads: Loads::default(),
             workers: Workers::default(),
+            commands: SavedCommands::default(),
             unlisted: Unlisted::default(),
             observer: Observer::default(),
             pace: Pace::default(),
@@ -325,9 +329,9 @@ impl Node {
         // would accept them. Start over with the peers' state instead (R8).
         let ahead_ms = self.logs.clock().ms().saturating_sub(self.ctx.time.0);
         if ahead_ms > millis(REPLICA_AHEAD_MAX) && !mutant::is_active("step-back-ignored") {
-            self.repair
-                .saved
-                .set_outdated(&self.logs.replica, step_ms.unwrap_or(0));
+            self.commands.add_replica(&self.logs.replica);
+            self.commands.shift_times(step_ms.unwrap_or(0));
+            self.repair.saved = SavedState::Outdated;
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
         }
     }
@@ -585,6 +589,9 @@ impl Node {
             self.repair.is_partial = false;
         }
         self.repair.maintain(ctx, logs, members);
+        if members.has_accepted_any_peer {
+            self.commands.recheck();
+        }
 
         let is_ready = self.repair.has_joined() && !self.workers.has_left;
         self.feeds
@@ -647,9 +654,8 @@ impl Node {
 
         if self.repair.has_joined() && !self.workers.has_left {
             self.feeds.publish_cache_clears(ctx, logs);
-            for (worker, record) in self.repair.saved.take_labels() {
-                self.workers.republish_labels(ctx, logs, worker, record);
-            }
+            self.commands
+                .restore(ctx, logs, &mut self.workers, self.repair.has_copied_peer);
         }
 
         logs.emit_changes(ctx);
@@ -925,7 +931,12 @@ impl Node {
                     ctx.reject_frame_at(from, error.offset);
                 }
             }
-            Message::RepairReply(reply) => repair.on_reply(ctx, logs, members, from, &reply),
+            Message::RepairReply(reply) => {
+                repair.on_reply(ctx, logs, members, from, &reply);
+                if repair.saved.is_outdated() {
+                    self.commands.add_replica(&logs.replica);
+                }
+            }
             Message::RepairDeferred(deferral) => {
                 repair.on_deferred(ctx, logs, members, from, &deferral);
             }

@@ -9,21 +9,27 @@
 //! vector therefore still describes its state exactly (I1), and gateways that saved at different times reconcile as
 //! they would after a partition. A replica that would overwrite newer state is discarded instead (P13).
 //!
+//! Operators' commands do not depend on all that. They are [restored](crate::workers::saved_commands) even if the replica
+//! is discarded, or if its coverage was hashed with another key.
+//!
 //! The new process continues the saved mesh time, advanced by the time that has passed on the wall clock.
 //!
 //! KV event feeds are not saved. They may be far out of date after a restart, so subscribers read them from the engines
 //! again.
+
+mod format_1;
 
 use std::collections::BTreeMap;
 
 use covey_crdt::codec::{decode_chunks, decode_reply, encode_chunks, encode_reply};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::mutant;
-use covey_crdt::repair::Section;
+use covey_crdt::repair::{DiffReply, Section};
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+pub use self::format_1::convert_format_1;
 use crate::limits::REPLICA_IDS_MAX;
 use crate::node::Node;
 use crate::output::Output;
@@ -47,6 +53,16 @@ struct SavedSection {
     wall_ms: u64,
 }
 
+impl SavedSection {
+    fn encode(&self) -> Vec<u8> {
+        rmp_serde::to_vec(self).expect("encoding byte buffers should not fail")
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, MalformedSection> {
+        rmp_serde::from_slice(bytes).map_err(|_| MalformedSection)
+    }
+}
+
 /// Tracks a save in progress.
 #[derive(Clone, Debug)]
 pub struct Save {
@@ -66,7 +82,7 @@ impl Save {
     }
 }
 
-/// Tracks a restore in progress.
+/// Tracks the restoring of one file.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
     /// The first section's version vector.
@@ -79,11 +95,12 @@ pub struct Restore {
 pub struct MalformedSection;
 
 impl Node {
-    /// Starts saving the replica. Returns `None` while the node is joining, because an existing file may be more
-    /// complete.
+    /// Starts saving the replica. Returns `None` until the node has joined and published its saved commands, because
+    /// an existing file may be more complete.
     #[must_use]
     pub fn start_save(&self) -> Option<Save> {
-        self.repair.has_joined().then_some(Save {
+        let is_complete = self.repair.has_joined() && !self.commands.has_unpublished();
+        is_complete.then_some(Save {
             replica_id: self.ctx.replica_id,
             last_worker: None,
             vector_version: 0,
@@ -113,15 +130,50 @@ impl Node {
         save.vector_version = vector_version;
 
         let saved = SavedSection {
-            chunks: ByteBuf::from(encode_chunks(&section.chunks)),
-            reply: ByteBuf::from(encode_reply(&section.reply)),
             vector: ByteBuf::from(encode_positions(vector_changes)),
             targets: ByteBuf::from(encode_positions(self.repair.unmet_targets())),
             is_last: save.is_complete,
-            time_ms: self.ctx.time.0.max(logs.clock().ms()),
-            wall_ms: self.ctx.wall.0,
+            ..self.saved_section(&section)
         };
-        Some(rmp_serde::to_vec(&saved).expect("encoding byte buffers should not fail"))
+        Some(saved.encode())
+    }
+
+    /// Encodes a single section with the operators' commands and no coverage, for [`Self::restore_commands`].
+    #[must_use]
+    pub fn save_commands(&self) -> Vec<u8> {
+        let section = self.logs.replica.commands_section();
+        self.saved_section(&section).encode()
+    }
+
+    /// Dates a section, and marks it as a last one that counts no ops.
+    fn saved_section(&self, section: &Section) -> SavedSection {
+        SavedSection {
+            chunks: ByteBuf::from(encode_chunks(&section.chunks)),
+            reply: ByteBuf::from(encode_reply(&section.reply)),
+            vector: ByteBuf::new(),
+            targets: ByteBuf::new(),
+            is_last: true,
+            time_ms: self.ctx.time.0.max(self.logs.clock().ms()),
+            wall_ms: self.ctx.wall.0,
+        }
+    }
+
+    /// Takes only the operators' commands from any saved section. Must be called before the node's first input. The
+    /// node publishes the commands as soon as it has joined the mesh.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MalformedSection`] if the section cannot be decoded.
+    pub fn restore_commands(
+        &mut self,
+        now: MonoTime,
+        wall: WallMs,
+        bytes: &[u8],
+    ) -> Result<(), MalformedSection> {
+        let saved = SavedSection::decode(bytes)?;
+        let reply = decode_reply(&saved.reply).map_err(|_| MalformedSection)?;
+        self.resume(now, wall, &saved, &reply);
+        Ok(())
     }
 
     /// Merges the next section of a saved replica. All sections must be restored before the node's first input. The
@@ -137,7 +189,7 @@ impl Node {
         restore: &mut Restore,
         bytes: &[u8],
     ) -> Result<(), MalformedSection> {
-        let saved: SavedSection = rmp_serde::from_slice(bytes).map_err(|_| MalformedSection)?;
+        let saved = SavedSection::decode(bytes)?;
         let section = Section {
             chunks: decode_chunks(&saved.chunks).map_err(|_| MalformedSection)?,
             reply: decode_reply(&saved.reply).map_err(|_| MalformedSection)?,
@@ -145,19 +197,7 @@ impl Node {
         let vector = decode_positions(&saved.vector).ok_or(MalformedSection)?;
         let targets = decode_positions(&saved.targets).ok_or(MalformedSection)?;
 
-        // A wall clock that went backwards counts as no time having passed.
-        let time_ms = saved
-            .time_ms
-            .saturating_add(wall.0.saturating_sub(saved.wall_ms));
-        let is_first_section = restore.first_vector.is_none();
-        self.clock.resume_at(now, MeshMs(time_ms), is_first_section);
-        self.set_time(now, wall);
-        self.ctx.output(Output::Time(self.ctx.time));
-
-        // The network only opens after the last section, so restoring must not use up the time allowed for finding
-        // peers (R7).
-        self.repair.started_at = now;
-
+        self.resume(now, wall, &saved, &section.reply);
         self.merge_section(&section)?;
         self.repair
             .saved
@@ -182,16 +222,32 @@ impl Node {
         Ok(())
     }
 
-    /// Merges a section's state into the replica, and advances the hybrid logical clock to its newest timestamp.
+    /// Continues a section's mesh time and hybrid logical clock, and remembers its commands.
+    fn resume(&mut self, now: MonoTime, wall: WallMs, saved: &SavedSection, reply: &DiffReply) {
+        // A wall clock that went backwards counts as no time having passed.
+        let downtime_ms = wall.0.saturating_sub(saved.wall_ms);
+        let time = MeshMs(saved.time_ms.saturating_add(downtime_ms));
+        self.clock.resume_at(now, time);
+        self.set_time(now, wall);
+        self.ctx.output(Output::Time(self.ctx.time));
+
+        // The network only opens after the last section, so restoring must not use up the time allowed for finding
+        // peers (R7).
+        self.repair.started_at = now;
+
+        if let Some(timestamp) = reply.newest() {
+            self.logs.observe_timestamp(timestamp);
+        }
+        self.commands.add(reply.records());
+    }
+
+    /// Merges a section's state into the replica.
     fn merge_section(&mut self, section: &Section) -> Result<(), MalformedSection> {
         // Even a failed merge may have changed the replica, so notify the host before checking the result.
         let result = self.logs.replica.merge_section(section);
         self.logs.emit_changes(&mut self.ctx);
         result.map_err(|_| MalformedSection)?;
 
-        if let Some(timestamp) = section.reply.newest() {
-            self.logs.observe_timestamp(timestamp);
-        }
         self.workers.record_restored(section.reply.incarnations());
         Ok(())
     }

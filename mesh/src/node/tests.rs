@@ -24,6 +24,7 @@ mod repair;
 mod replica_ids;
 mod replication;
 mod roles;
+mod saved_commands;
 mod saved_state;
 mod summaries;
 mod transfers;

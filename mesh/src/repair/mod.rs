@@ -36,7 +36,7 @@ use covey_crdt::repair::MergeError;
 
 pub(crate) use self::donor::ByteBudget;
 use self::donor::Donor;
-use self::saved_state::SavedState;
+pub(crate) use self::saved_state::SavedState;
 use self::session::Session;
 use crate::context::Context;
 use crate::limits::{
@@ -67,6 +67,8 @@ pub(crate) struct Repair {
     has_joined: bool,
     /// Whether the node has begun to copy a peer's state, and has not completed any session yet.
     pub(crate) is_partial: bool,
+    /// Whether the node has completed a session under its current replica ID, and so knows all that a peer knew.
+    pub(crate) has_copied_peer: bool,
     /// When the node started looking for peers.
     pub(crate) started_at: MonoTime,
     /// When the node first saw that all its peers were joining too.
@@ -95,6 +97,7 @@ impl Repair {
         Self {
             has_joined: !expects_peers,
             is_partial: false,
+            has_copied_peer: false,
             started_at: now,
             all_joining_since: None,
             session: None,
@@ -135,7 +138,7 @@ impl Repair {
 
     /// Starts the session that a node with saved state skipped by joining alone, as soon as it has a peer (P13).
     pub(crate) fn check_saved_state(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        let is_due = self.saved.needs_session() && self.has_joined && !self.is_running();
+        let is_due = self.withholds_state() && !self.is_running();
         if !is_due || !members.peers.values().any(|peer| peer.has_accepted_us) {
             return;
         }
@@ -330,6 +333,7 @@ impl Repair {
         debug_assert!(session.is_done());
         self.overdue_max = REPAIR_TIMEOUT;
         self.is_partial = false;
+        self.has_copied_peer = true;
         self.busy_donors.clear();
         self.saved.on_session_done();
 
@@ -489,13 +493,8 @@ impl Repair {
         let expects_peers = expects_peers || discard_replica;
         let previous = std::mem::replace(self, Self::new(now, expects_peers));
 
-        self.saved = if discard_replica {
-            previous.saved.after_discard()
-        } else {
-            previous.saved
-        };
-
         if !discard_replica {
+            self.saved = previous.saved;
             self.has_joined = previous.has_joined;
             self.is_partial = previous.is_partial;
             self.targets = previous.targets;

@@ -5,24 +5,20 @@
 //!
 //! A restored replica is therefore compared with a peer's in a repair session before it is shared. If it is outdated,
 //! the node discards it and joins again. Dropping only the affected workers is not an option, because the version
-//! vector would still count their ops (I1). Labels cannot be relearned from traffic, so they are published again.
+//! vector would still count their ops (I1). Operators' commands [survive](crate::workers::saved_commands).
 //!
 //! A replica is also outdated if its timestamps are in the future, because the gateway has adopted an earlier mesh time
 //! (R8). It is replaced in the same way.
 
 use std::collections::BTreeMap;
 
-use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::id::ReplicaId;
 use covey_crdt::repair::DiffReply;
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::Timestamp;
-use covey_crdt::worker::WorkerRecord;
 
 /// How many sessions a gateway that joined alone starts before it shares its replica unchecked (I10).
 const ATTEMPTS_MAX: u32 = 3;
-
-/// The records that had labels in a discarded replica.
-pub(crate) type LabelledRecords = Vec<(WorkerId, WorkerRecord)>;
 
 /// What remains to be done about the state that was restored from disk.
 #[derive(Clone, Debug, Default)]
@@ -33,11 +29,7 @@ pub(crate) enum SavedState {
     /// The replica has yet to be compared with a peer's.
     Unchecked(Comparison),
     /// The replica must be discarded as soon as the host supplies a new replica ID.
-    Outdated(LabelledRecords),
-    /// The replica was discarded, and the mesh's state has yet to be fetched.
-    Discarded(LabelledRecords),
-    /// The mesh's state was fetched, so the saved labels can be compared with it and published.
-    Replaced(LabelledRecords),
+    Outdated,
 }
 
 impl SavedState {
@@ -57,11 +49,7 @@ impl SavedState {
     }
 
     pub(crate) const fn is_outdated(&self) -> bool {
-        matches!(self, Self::Outdated(_))
-    }
-
-    pub(super) const fn needs_session(&self) -> bool {
-        matches!(self, Self::Unchecked(_) | Self::Discarded(_))
+        matches!(self, Self::Outdated)
     }
 
     /// Returns whether to start another session, and counts it. Gives up on the comparison if no peer can serve as a
@@ -73,7 +61,7 @@ impl SavedState {
                 *self = Self::Settled;
             }
         }
-        self.needs_session()
+        self.is_unchecked()
     }
 
     /// Compares the replica with a donor's reply.
@@ -108,58 +96,14 @@ impl SavedState {
         });
 
         if comparison.outranks_donor && comparison.newest_received > comparison.newest_saved {
-            self.set_outdated(replica, 0);
+            *self = Self::Outdated;
         }
-    }
-
-    /// Marks the replica to be discarded, and keeps its labels. Their times move by `step_ms`, as mesh time just did,
-    /// so that they only replace labels that are really older, and their deadlines stay as far away.
-    pub(crate) fn set_outdated(&mut self, replica: &Replica, step_ms: i64) {
-        let mut records = match std::mem::take(self) {
-            Self::Settled | Self::Unchecked(_) => Vec::new(),
-            Self::Outdated(records) | Self::Discarded(records) | Self::Replaced(records) => records,
-        };
-        let labelled = replica
-            .records()
-            .filter(|(_, record)| record.meta.is_some());
-        records.extend(labelled.map(|(worker, record)| (worker.clone(), record.clone())));
-
-        for meta in records
-            .iter_mut()
-            .filter_map(|(_, record)| record.meta.as_mut())
-        {
-            meta.shift_times(step_ms);
-        }
-        *self = Self::Outdated(records);
     }
 
     pub(super) fn on_session_done(&mut self) {
-        match self {
-            Self::Unchecked(_) => *self = Self::Settled,
-            Self::Discarded(records) => *self = Self::Replaced(std::mem::take(records)),
-            Self::Settled | Self::Outdated(_) | Self::Replaced(_) => {}
+        if self.is_unchecked() {
+            *self = Self::Settled;
         }
-    }
-
-    /// Returns the state that follows when the node discards its replica.
-    pub(super) fn after_discard(self) -> Self {
-        match self {
-            Self::Settled | Self::Unchecked(_) => Self::Settled,
-            Self::Outdated(records) | Self::Discarded(records) | Self::Replaced(records) => {
-                Self::Discarded(records)
-            }
-        }
-    }
-
-    /// Removes and returns the saved labels that are ready to be published.
-    pub(crate) fn take_labels(&mut self) -> LabelledRecords {
-        let Self::Replaced(records) = self else {
-            return Vec::new();
-        };
-
-        let records = std::mem::take(records);
-        *self = Self::Settled;
-        records
     }
 }
 

@@ -14,6 +14,7 @@
 //! other [unlisted](crate::workers::unlisted) one.
 
 pub(crate) mod idle_placements;
+pub(crate) mod saved_commands;
 pub(crate) mod unlisted;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -77,36 +78,6 @@ impl Workers {
             if !incarnation.is_removed() {
                 self.restored.insert(worker.clone(), incarnation.clone());
             }
-        }
-    }
-
-    /// Publishes a worker's labels from a discarded replica, unless the mesh has newer labels or knows a different
-    /// engine process (P13).
-    pub(crate) fn republish_labels(
-        &mut self,
-        ctx: &mut Context,
-        logs: &mut Logs,
-        worker: WorkerId,
-        saved: WorkerRecord,
-    ) {
-        let Some(meta) = saved.meta else {
-            return;
-        };
-        let boot_id = saved.incarnation.boot_id;
-
-        let Some(current) = logs.replica.record(&worker) else {
-            let labels = Some(meta.labels);
-            return self.raise_incarnation(
-                ctx,
-                logs,
-                worker,
-                boot_id,
-                saved.capacity_tokens,
-                labels,
-            );
-        };
-        if current.incarnation.boot_id == boot_id && current.meta.as_ref() < Some(&meta) {
-            publish_labels(ctx, logs, worker, meta.labels);
         }
     }
 
@@ -246,9 +217,7 @@ impl Workers {
             .record(&worker)
             .map(|record| record.incarnation.clone());
 
-        // Stop adding workers at half the hard limit. At the limit itself, replicas would reject different ops
-        // depending on arrival order.
-        if current.is_none() && logs.replica.counts().workers >= WORKERS_MAX as u64 / 2 {
+        if current.is_none() && is_full(logs) {
             return report_dropped(ctx, DropReason::Limit);
         }
         let changes_boot_id = current
@@ -282,6 +251,12 @@ impl Workers {
                 .is_some_and(|latest| now.since(*latest) < FLAP_WINDOW)
         });
     }
+}
+
+/// Returns whether the replica takes no more workers. Gateways stop at half the hard limit. At the limit itself,
+/// replicas would reject different ops depending on arrival order.
+fn is_full(logs: &Logs) -> bool {
+    logs.replica.counts().workers >= WORKERS_MAX as u64 / 2
 }
 
 fn report_dropped(ctx: &mut Context, reason: DropReason) {

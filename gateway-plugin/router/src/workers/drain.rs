@@ -8,13 +8,10 @@ use std::time::Duration;
 
 use covey_crdt::change::WorkerView;
 use covey_crdt::timestamp::MeshMs;
+pub use covey_crdt::worker::DRAINED;
 use covey_crdt::worker::TIME_MARKER;
 
 use crate::clock::{Clock, micros};
-
-/// The label of a worker that gets no new requests from any gateway. With a grace period, the label is `drained=@END`,
-/// where `END` is a mesh time in milliseconds.
-pub const DRAINED: &str = "drained";
 
 /// An operator's request to stop routing to a worker, with an optional grace period for its conversations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -132,7 +132,7 @@ fn p13_saved_labels_survive_unless_the_mesh_knows_better() {
     let names = ["relabelled", "unchanged", "rebooted", "added"];
     for name in names {
         register(&mut net, OLD, name, "first");
-        set_label(&mut net, OLD, name, "saved");
+        set_label(&mut net, OLD, name, "drained");
     }
 
     net.run(100);
@@ -144,7 +144,7 @@ fn p13_saved_labels_survive_unless_the_mesh_knows_better() {
     let node = restart(&mut net, true);
     reconnect(&mut net, node);
     let labels = names.map(|name| label(&net, name).unwrap_or_default());
-    assert_eq!(labels, ["newer", "saved", "", "saved"]);
+    assert_eq!(labels, ["newer", "drained", "", "drained"]);
 }
 
 #[test]
