@@ -509,9 +509,9 @@ fn state_unusable(reports: &Reports<'_>) -> Text {
         )
     } else {
         Text::new(
-            format!("A gateway ignored its saved replica: {detail}"),
-            "No requests fail. If no other gateway had the replica, conversations miss the cache once, and drains are lost.",
-            "Check drained and manually added workers with `covey workers list`. The next save replaces the file.",
+            format!("A gateway cannot use a file in its state_dir: {detail}"),
+            "No requests fail, and the file is kept. Conversations may miss the cache once, and drains may be missing.",
+            "Restart with the version, secret and cluster name that wrote the file. Or check `covey workers list`, and delete the file.",
         )
     }
 }

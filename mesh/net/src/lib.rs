@@ -36,6 +36,7 @@ pub use config::{Advertise, MeshConfig, NetConfig, StateConfig};
 pub use discovery::addresses::{AddressProblem, Addresses, PeerAddress};
 pub use discovery::refusals::RefusalCause;
 pub use mesh::Mesh;
+pub use persistence::state_dir::UnusedFile;
 pub use shared::inspection_queue::{QUERY_TIMEOUT, QueryError};
 pub use shared::peer_rpc::Question;
 pub use shared::{BasicStatus, COMMANDS_MAX};

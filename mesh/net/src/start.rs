@@ -7,13 +7,13 @@ use covey_mesh::net_config::Seed;
 
 use crate::authentication::secrets::Secrets;
 use crate::config::start_error::StartError;
-use crate::config::{MeshConfig, NetConfig, StateConfig};
+use crate::config::{MeshConfig, NetConfig};
 use crate::discovery::membership::{MakeMembership, chitchat};
 use crate::discovery::own_address::OwnAddress;
 use crate::driver::watchdog::Watchdog;
 use crate::links::network::NetResources;
 use crate::mesh::Mesh;
-use crate::persistence::state_file::check_dir;
+use crate::persistence::claim::Claim;
 use crate::platform::{Platform, System, new_replica_id};
 use crate::shared::{Shared, ThreadState};
 use crate::transport::quic::canonical;
@@ -21,11 +21,13 @@ use crate::transport::quic::canonical;
 /// Starts a mesh member and returns immediately. The member connects to its peers in the background.
 ///
 /// # Errors
-/// [`StartError`] if the configuration is invalid or the port is in use.
+/// [`StartError`] if the configuration is invalid, or if the port or the state directory is in use. A directory that is
+/// in use is tried again for about 3 s.
 pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
-    if let Some(StateConfig { dir, .. }) = config.state.clone() {
-        check_dir(&dir).map_err(|error| StartError::StateDir { dir, error })?;
-    }
+    let claim = match &config.state {
+        Some(state) => Some(Claim::new(&state.dir, &config.node, config.net.is_none())?),
+        None => None,
+    };
 
     let platform: Arc<dyn Platform> = Arc::new(System::new());
     let resources = match &config.net {
@@ -51,6 +53,7 @@ pub fn start(config: MeshConfig) -> Result<Mesh, StartError> {
         config: Arc::new(config),
         resources,
         shared: Arc::clone(&shared),
+        _claim: claim,
     };
     watchdog
         .start()

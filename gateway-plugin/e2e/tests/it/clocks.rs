@@ -14,13 +14,13 @@ const HOUR_S: i64 = 3_600;
 const YEAR_S: i64 = 365 * 24 * HOUR_S;
 
 /// The wall clock of the gateways that are started through it.
-struct WallClock {
+pub(crate) struct WallClock {
     dir: tempfile::TempDir,
     offset: File,
 }
 
 impl WallClock {
-    fn ahead_by(seconds: i64) -> Self {
+    pub(crate) fn ahead_by(seconds: i64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/kit/wall_clock.c");
         let compiled = Command::new("cc")
@@ -39,7 +39,7 @@ impl WallClock {
         self.offset.write_all_at(&seconds.to_ne_bytes(), 0).unwrap();
     }
 
-    async fn start(&self, workers: &[FakeWorker], settings: &str) -> Process {
+    pub(crate) async fn start(&self, workers: &[FakeWorker], settings: &str) -> Process {
         let mut command = covey(&[]);
         command.env("LD_PRELOAD", self.dir.path().join("wall_clock.so"));
         command.env("WALL_CLOCK_OFFSET_FILE", self.dir.path().join("offset"));

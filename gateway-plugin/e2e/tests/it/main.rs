@@ -70,6 +70,7 @@ mod registry;
 mod reload;
 mod rotation;
 mod routing;
+mod saved_commands;
 mod saved_replica;
 mod scheduler;
 mod settings;

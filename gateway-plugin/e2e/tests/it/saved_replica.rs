@@ -58,7 +58,7 @@ async fn a_shutdown_saves_the_replica_and_a_foreign_one_is_ignored() {
     .await;
     let log = other.stop().await;
     assert!(
-        log.contains("ignoring the saved replica: the file belongs to cluster \"covey\""),
+        log.contains("cannot use a state file, because it belongs to cluster \"covey\""),
         "{log}"
     );
 }

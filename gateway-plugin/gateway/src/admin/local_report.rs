@@ -115,18 +115,25 @@ fn discovery_problems(gateway: &Gateway) -> BTreeMap<Service, Problem> {
     problems
 }
 
-/// Returns a problem if the replica could not be saved to disk or restored from it.
+/// Returns a problem if the last save failed, or if the state directory has a file that the gateway could not use.
 fn saved_state_problem(saved: &SavedState) -> Option<Problem> {
     if let Some(error) = &saved.error {
         return Some(problem(IncidentKind::StateUnusable, "save", &[], error));
     }
 
-    // An unusable state file stops being a problem once a save overwrites it.
-    if saved.saves > 0 {
-        return None;
+    let mut files = saved.needs_attention();
+    let first = files.next()?;
+    let mut detail = format!("{}, because {}", first.name(), first.reason);
+    let other_files = files.count();
+    if other_files > 0 {
+        detail += &format!(" (and {other_files} more)");
     }
-    let reason = saved.ignored.as_ref()?;
-    Some(problem(IncidentKind::StateUnusable, "restore", &[], reason))
+    Some(problem(
+        IncidentKind::StateUnusable,
+        "restore",
+        &[],
+        &detail,
+    ))
 }
 
 /// Returns the settings that gateways compare to detect configuration drift, as names and short values.

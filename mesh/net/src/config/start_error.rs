@@ -59,6 +59,14 @@ pub enum StartError {
         /// The underlying I/O error.
         error: io::Error,
     },
+    /// A running gateway that is not in this mesh uses the configured state directory.
+    #[error(
+        "state_dir {dir} is in use by a running gateway that is not in this mesh; stop that gateway, or set another directory"
+    )]
+    StateDirInUse {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// A thread could not be started.
     #[error("cannot start a thread: {error}")]
     Thread {

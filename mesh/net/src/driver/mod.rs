@@ -27,7 +27,7 @@ use covey_mesh::mesh_event::MeshEvent;
 use covey_mesh::node::{Directory, Node};
 use covey_mesh::output::Output;
 use tokio::sync::mpsc;
-use tracing::{debug, error, info, warn};
+use tracing::{error, info, warn};
 
 use crate::config::MeshConfig;
 use crate::discovery::membership::MemberChange;
@@ -35,7 +35,8 @@ use crate::driver::event_log::EventLog;
 use crate::links::context::Event;
 use crate::links::link_table::LinkTable;
 use crate::links::network::{NetResources, Network};
-use crate::persistence::saver::{Saver, restore};
+use crate::persistence::restore::{restore, skip};
+use crate::persistence::saver::Saver;
 use crate::platform::{new_replica_id, random_seed};
 use crate::shared::load_sampler::LoadSampler;
 use crate::shared::{BasicStatus, Shared, Stop, ThreadState};
@@ -173,7 +174,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Loads the saved replica and enables periodic saving, if a state directory is configured. This runs before the
+    /// Loads the state files and enables periodic saving, if a state directory is configured. This runs before the
     /// network is opened.
     fn restore(&mut self) {
         let Setup {
@@ -187,17 +188,14 @@ impl<'a> Driver<'a> {
             .saver
             .insert(Saver::new(config.clone(), Arc::clone(shared)));
         if shared.restores.fetch_add(1, Ordering::AcqRel) >= RESTORES_MAX {
-            debug!(
-                attempts = RESTORES_MAX,
-                "skipping the saved replica, because each thread that loaded it has failed"
-            );
-            return;
+            let reason = "each mesh thread that loaded it has failed";
+            return skip(&config.dir, shared, reason);
         }
 
         // The callback runs between sections of the file. It passes state changes straight to the host, and defers
         // other outputs, because applying those needs the whole driver.
         let mut deferred = Vec::new();
-        restore(config, shared, &mut self.node, |node| {
+        saver.loaded = restore(&config.dir, shared, &mut self.node, |node| {
             while let Some(output) = node.poll_output()
                 && !state.is_replaced()
             {
@@ -220,7 +218,9 @@ impl<'a> Driver<'a> {
         for output in deferred {
             self.apply_output(output);
         }
-        self.drain_outputs();
+
+        // A gateway without seeds has joined already. It must publish the saved commands before it reports ready.
+        self.handle(Input::Elapsed);
     }
 
     /// Saves the replica during a graceful shutdown, sending heartbeats while it waits for the disk.

@@ -20,6 +20,7 @@ use tracing::{error, warn};
 use crate::config::MeshConfig;
 use crate::driver::{Setup, run};
 use crate::links::network::NetResources;
+use crate::persistence::claim::Claim;
 use crate::platform::new_replica_id;
 use crate::shared::{Shared, Stop, ThreadState};
 
@@ -37,6 +38,8 @@ pub(crate) struct Watchdog {
     pub(crate) config: Arc<MeshConfig>,
     pub(crate) resources: Option<Arc<NetResources>>,
     pub(crate) shared: Arc<Shared>,
+    /// Keeps other meshes out of the state directory until the last save has ended.
+    pub(crate) _claim: Option<Claim>,
 }
 
 type MeshThread = JoinHandle<Result<(), String>>;
@@ -124,7 +127,7 @@ impl Watchdog {
                 }
             }
             if running.is_none() && self.shared.stop() != Stop::No {
-                // Release the UDP port before signalling, so that the caller can bind it again immediately.
+                // Release the UDP port and the state directory before signalling, so that the caller can reuse them.
                 let shared = Arc::clone(&self.shared);
                 drop(self);
                 shared.set_stopped();

@@ -1,7 +1,6 @@
-//! Persists the replica (this gateway's copy of the replicated state) for warm restarts.
+//! [`Saver`] writes the state files periodically and during a graceful shutdown.
 //!
-//! [`Saver`] writes the state file periodically and during a graceful shutdown, and [`restore`] loads it at startup.
-//! The file consists of small *sections*, which the mesh thread encodes or merges one at a time. Disk I/O runs on a
+//! The replica's file consists of small *sections*, which the mesh thread encodes one at a time. Disk I/O runs on a
 //! separate thread, so a slow disk cannot stall the mesh (I11: a mesh fault never fails a request).
 
 use std::collections::BTreeMap;
@@ -15,38 +14,27 @@ use std::time::Duration;
 use covey_crdt::change::Change;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::MonoTime;
-use covey_mesh::node::{Node, Restore, Save};
-use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use tracing::{debug, info, warn};
+use covey_mesh::node::{Node, Save};
+use crossbeam::channel::{Receiver, Sender, bounded};
+use tracing::{debug, warn};
 
 use crate::config::StateConfig;
-use crate::persistence::state_file::{Header, NAME, SectionReader, SectionWriter, damaged};
+use crate::persistence::state_dir::{Kind, LockedDir, SeenFile, UnusedFile};
+use crate::persistence::state_file::{Header, SectionWriter};
 use crate::shared::Shared;
-use crate::statistics::saved_state::SavedState;
 
 /// Capacity of the channel between the mesh thread and the I/O thread, in sections.
-const QUEUED_MAX: usize = 4;
+pub(super) const QUEUED_MAX: usize = 4;
 /// The pause between sections of a periodic save, which keeps the mesh thread mostly free for replication.
 const SECTION_PAUSE: Duration = Duration::from_millis(5);
 /// The shortened save interval after an operator changes a worker.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortened save interval after a failure, since the failed save may have contained an operator's change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Loading is abandoned if the disk makes no progress for this long.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A save is reported as failed if the disk makes no progress for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the mesh thread checks on the I/O thread while it waits.
-const POLL: Duration = Duration::from_millis(100);
-
-/// Updates the published statistics about the state file.
-fn update_stats(shared: &Shared, change: impl Fn(&mut SavedState)) {
-    shared.saved.rcu(|before| {
-        let mut state = SavedState::clone(before);
-        change(&mut state);
-        state
-    });
-}
+pub(super) const POLL: Duration = Duration::from_millis(100);
 
 /// An encoded section on its way to the writer thread.
 struct QueuedSection {
@@ -71,6 +59,8 @@ pub(crate) struct Saver {
     /// While a save is being encoded: its cursor, and the channel to the writer.
     open: Option<(Save, Sender<QueuedSection>)>,
     writer: Option<JoinHandle<()>>,
+    /// The files that had been set aside and were loaded at startup. A successful save deletes them.
+    pub(crate) loaded: Vec<SeenFile>,
 }
 
 impl Saver {
@@ -86,6 +76,7 @@ impl Saver {
             is_urgent: false,
             open: None,
             writer: None,
+            loaded: Vec::new(),
         }
     }
 
@@ -109,12 +100,17 @@ impl Saver {
     /// Returns when [`Self::poll`] next has work to do.
     pub(crate) fn next_at(&self) -> MonoTime {
         let configured = self.config.interval;
+        let saved = self.shared.saved.load();
         let interval = match self.open {
             Some(_) => Duration::ZERO,
             // All sections are queued, but the writer could still hang. Detect that before the next save is due.
             None if self.is_writing() => WRITE_TIMEOUT.min(configured),
             None if self.is_urgent => URGENT_INTERVAL.min(configured),
-            None if self.shared.saved.load().error.is_some() => RETRY_INTERVAL.min(configured),
+            None if saved.error.is_some() => RETRY_INTERVAL.min(configured),
+            // A save also notices that an operator has deleted such a file, which ends the incident.
+            None if saved.needs_attention().next().is_some() => {
+                StateConfig::INTERVAL.min(configured)
+            }
             None => configured,
         };
         self.paused_until.max(self.started_at + interval)
@@ -190,13 +186,17 @@ impl Saver {
         };
 
         let (sender, sections) = bounded(QUEUED_MAX);
-        let dir = self.config.dir.clone();
+        let job = WriteJob {
+            dir: self.config.dir.clone(),
+            header: Header::new(node.config(), self.shared.platform.wall()),
+            commands: node.save_commands(),
+            sections,
+            loaded: self.loaded.clone(),
+        };
         let shared = Arc::clone(&self.shared);
-        let header = Header::new(node.config(), shared.platform.wall());
-        let write_and_report = move || report(&shared, &dir, write(&dir, &header, &sections));
         match thread::Builder::new()
             .name("covey-save".into())
-            .spawn(write_and_report)
+            .spawn(move || job.run(&shared))
         {
             Ok(writer) => {
                 debug!(dir = %self.config.dir.display(), is_urgent = self.is_urgent, "saving the replica");
@@ -237,23 +237,51 @@ impl Saver {
     }
 }
 
-/// Runs on the writer thread. Returns the file size in bytes, or `None` if the mesh thread abandoned the save.
-fn write(
-    dir: &Path,
-    header: &Header,
-    sections: &Receiver<QueuedSection>,
-) -> io::Result<Option<u64>> {
-    let mut writer = SectionWriter::create(dir, header)?;
-    for section in sections {
-        writer.add(&section.bytes)?;
-        if section.is_last {
-            return writer.finish().map(Some);
-        }
-    }
-    Ok(None)
+/// One save, as the writer thread sees it.
+struct WriteJob {
+    dir: PathBuf,
+    header: Header,
+    commands: Vec<u8>,
+    sections: Receiver<QueuedSection>,
+    loaded: Vec<SeenFile>,
 }
 
-/// Records the result of [`write()`] in the statistics and the log. A recurring error is logged only once.
+impl WriteJob {
+    fn run(self, shared: &Shared) {
+        let mut unused = shared.saved.load().unused.clone();
+        let result = self.write(&mut unused);
+        shared.update_saved(|state| state.unused.clone_from(&unused));
+        report(shared, &self.dir, result);
+    }
+
+    /// Writes both files. Returns the replica's size in bytes, or `None` if the mesh thread abandoned the save.
+    fn write(&self, unused: &mut Vec<UnusedFile>) -> io::Result<Option<u64>> {
+        let dir = LockedDir::new(&self.dir)?;
+        dir.refresh(unused);
+        let mut create = |kind: Kind| {
+            dir.make_room(kind, &self.header, unused)?;
+            SectionWriter::create(&self.dir.join(kind.name()), &self.header)
+        };
+
+        // The commands go first, because they may have come from a replica that is about to be set aside.
+        let mut commands = create(Kind::Commands)?;
+        commands.add(&self.commands)?;
+        commands.finish()?;
+
+        let mut replica = create(Kind::Replica)?;
+        for section in &self.sections {
+            replica.add(&section.bytes)?;
+            if section.is_last {
+                let bytes = replica.finish()?;
+                dir.delete_loaded(&self.loaded);
+                return Ok(Some(bytes));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Records the result of a save in the statistics and the log. A recurring error is logged only once.
 fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
     let dir = dir.display();
     let previous_error = shared.saved.load().error.clone();
@@ -264,7 +292,7 @@ fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
             // This is a new file, so earlier attempts to load the old one no longer count against it.
             shared.restores.store(0, Ordering::Release);
             debug!(%dir, bytes, "the replica was saved");
-            update_stats(shared, |state| {
+            shared.update_saved(|state| {
                 state.saves += 1;
                 state.bytes = bytes;
                 state.error = None;
@@ -275,103 +303,10 @@ fn report(shared: &Shared, dir: &Path, result: io::Result<Option<u64>>) {
             if error != previous_error {
                 warn!(%dir, error, "cannot save the replica; check the free space and permissions of state_dir");
             }
-            update_stats(shared, |state| {
+            shared.update_saved(|state| {
                 state.failures += 1;
                 state.error = error.clone();
             });
         }
     }
-}
-
-/// A message from the reader thread.
-enum ReaderMessage {
-    /// The reader is still verifying the checksum, and has read another record.
-    Progress,
-    Section(Vec<u8>),
-    /// The size of the file in bytes, or the reason for ignoring it.
-    End(io::Result<u64>),
-}
-
-/// Loads the state file into a newly created node, and logs the result. A missing or unusable file is skipped.
-///
-/// `should_continue` is called at least ten times per second and must drain the node's outputs. If it returns `false`,
-/// the rest of the file is skipped.
-pub(crate) fn restore(
-    config: &StateConfig,
-    shared: &Shared,
-    node: &mut Node,
-    should_continue: impl FnMut(&mut Node) -> bool,
-) {
-    let path = config.dir.join(NAME);
-    let start = shared.platform.mono();
-    let result = merge(path.clone(), shared, node, should_continue);
-
-    let file = path.display();
-    let counts = node.replica().counts();
-    match result {
-        Ok(bytes) => {
-            let ms = shared.platform.mono().since(start).as_millis();
-            info!(%file, workers = counts.workers, blocks = counts.blocks, bytes, ms, "the saved replica was merged");
-            update_stats(shared, |state| state.bytes = bytes);
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            info!(%file, "there is no saved replica yet")
-        }
-        Err(error) => {
-            warn!(%file, "ignoring the saved replica: {error}. The next save will replace the file");
-            update_stats(shared, |state| state.ignored = Some(error.to_string()));
-        }
-    }
-}
-
-/// Spawns the reader thread and merges its sections into the node. Returns the file size in bytes.
-fn merge(
-    path: PathBuf,
-    shared: &Shared,
-    node: &mut Node,
-    mut should_continue: impl FnMut(&mut Node) -> bool,
-) -> io::Result<u64> {
-    let platform = &*shared.platform;
-    let (sender, messages) = bounded(QUEUED_MAX);
-    let expected = Header::new(node.config(), platform.wall());
-    thread::Builder::new()
-        .name("covey-restore".into())
-        .spawn(move || {
-            let result = read(&path, &expected, &sender);
-            let _ = sender.send(ReaderMessage::End(result));
-        })?;
-
-    let mut restore = Restore::default();
-    let mut progress_at = platform.mono();
-    while should_continue(node) {
-        let now = platform.mono();
-        match messages.recv_timeout(POLL) {
-            Ok(ReaderMessage::Progress) => {}
-            Ok(ReaderMessage::Section(bytes)) => {
-                let merged =
-                    node.restore_section(platform.mono(), platform.wall(), &mut restore, &bytes);
-                merged.map_err(|_| damaged())?;
-            }
-            Ok(ReaderMessage::End(result)) => return result,
-            Err(RecvTimeoutError::Timeout) if now.since(progress_at) < READ_TIMEOUT => continue,
-            Err(_) => return Err(io::Error::other("the disk is not responding")),
-        }
-        progress_at = platform.mono();
-    }
-    Err(io::Error::other(
-        "the mesh stopped while the file was loading",
-    ))
-}
-
-/// Runs on the reader thread. Verifies the file, sends its sections, and returns its size in bytes.
-fn read(path: &Path, expected: &Header, sender: &Sender<ReaderMessage>) -> io::Result<u64> {
-    let mut reader = SectionReader::open(path, expected, || {
-        drop(sender.try_send(ReaderMessage::Progress))
-    })?;
-    while let Some(section) = reader.next()? {
-        if sender.send(ReaderMessage::Section(section)).is_err() {
-            break;
-        }
-    }
-    Ok(reader.bytes)
 }

@@ -1,38 +1,49 @@
-//! Reads and atomically replaces the state file, which stores the replica across restarts.
+//! Reads and atomically replaces a state file.
 //!
-//! The file consists of [`MAGIC`], a sequence of records, and an XXH3-128 checksum of everything before it. Each record
-//! has a little-endian `u32` length prefix. The first record is the [`Header`], the following ones are *sections*
-//! (opaque chunks of the replica), and an empty record marks the end.
+//! The file consists of a line with its format version, a sequence of records, and an XXH3-128 checksum of everything
+//! before it. Each record has a little-endian `u32` length prefix. The first record is the [`Header`], the following ones
+//! are *sections* (opaque chunks of the replica), and an empty record marks the end.
+//!
+//! Every released format stays readable. The reader converts older sections, so its callers know only the current format.
 //!
 //! The checksum detects corruption but not tampering, so the directory must be as trusted as a mesh member.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use covey_crdt::hash::HashKey;
 use covey_crdt::timestamp::WallMs;
-use covey_mesh::node::NodeConfig;
+use covey_mesh::node::{NodeConfig, convert_format_1};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-/// The file name within the state directory.
-pub(crate) const NAME: &str = "replica";
-/// The first bytes of the file. The number is the format version, which also covers the section encoding.
-const MAGIC: &[u8] = b"covey replica 2\n";
-/// Older files are ignored. The mesh may have lost its state in the meantime and restarted its worker incarnation
-/// counters, in which case the file's higher counters would override newer data.
-const AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The first line of a file consists of this text and the format version.
+const MAGIC: &str = "covey replica ";
+/// The format that this version writes. The number also covers the section encoding.
+const FORMAT: u32 = 2;
+/// Limits the first line and the header, so that a damaged length cannot exhaust the memory.
+const HEAD_BYTES_MAX: u64 = 4_096;
 /// The file is synced after this many bytes, because dirty pages count towards a container's memory limit.
 const UNSYNCED_BYTES_MAX: usize = 32 << 20;
 
 /// Records which mesh wrote the file, and when.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
-    cluster: String,
+    pub(crate) cluster: String,
     /// Identifies the hash key without revealing it.
     key_id: u64,
     saved_ms: u64,
+}
+
+/// How a file's writer relates to the gateway that reads it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kinship {
+    SameMesh,
+    /// The gateway has changed its secret, or switched between standalone and mesh mode. The file's commands still
+    /// apply, but its hashes are useless.
+    OtherKey,
+    OtherCluster,
 }
 
 impl Header {
@@ -44,55 +55,45 @@ impl Header {
         }
     }
 
-    /// Checks that the file is recent and belongs to this mesh. `expected` is the header that we would write now.
-    fn check(&self, expected: &Self) -> io::Result<()> {
-        let age = Duration::from_millis(expected.saved_ms.saturating_sub(self.saved_ms));
-        if self.cluster != expected.cluster {
-            Err(invalid(format!(
-                "the file belongs to cluster {:?}",
-                self.cluster
-            )))
-        } else if self.key_id != expected.key_id {
-            Err(invalid("the file was written with a different hash key"))
-        } else if age > AGE_MAX {
-            Err(invalid(format!(
-                "the file is {} hours old",
-                age.as_secs() / 3_600
-            )))
+    /// Returns whether the writer had no secret.
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.key_id == HashKey::ZERO.id().0
+    }
+
+    /// Compares a file's header with the one that this gateway would write.
+    pub(crate) fn kinship(&self, ours: &Self) -> Kinship {
+        // A standalone gateway usually gets its cluster name together with its secret.
+        let has_switched_mode = self.is_standalone() != ours.is_standalone();
+        if self.cluster != ours.cluster && !has_switched_mode {
+            Kinship::OtherCluster
+        } else if self.key_id != ours.key_id {
+            Kinship::OtherKey
         } else {
-            Ok(())
+            Kinship::SameMesh
         }
     }
 }
 
 /// Writes a new state file under a temporary name. The previous file stays intact until [`Self::finish`].
 pub(crate) struct SectionWriter {
-    dir: PathBuf,
+    path: PathBuf,
     file: BufWriter<File>,
     checksum: Xxh3,
     bytes: u64,
     unsynced: usize,
-    /// Serializes writes from gateways that share a directory.
-    _lock: File,
 }
 
 impl SectionWriter {
-    /// Locks the directory, creates the temporary file and writes its header.
-    pub(crate) fn create(dir: &Path, header: &Header) -> io::Result<Self> {
-        fs::create_dir_all(dir)?;
-        let lock = owner_only().open(dir.join("lock"))?;
-        // Some network file systems do not support locks. There, the checksum catches interleaved writes.
-        let _ = lock.lock();
-
+    /// Creates the temporary file that will replace `path`, and writes its header.
+    pub(crate) fn create(path: &Path, header: &Header) -> io::Result<Self> {
         let mut writer = Self {
-            dir: dir.to_owned(),
-            file: BufWriter::new(owner_only().truncate(true).open(temporary_path(dir))?),
+            path: path.to_owned(),
+            file: BufWriter::new(owner_only().truncate(true).open(temporary_path(path))?),
             checksum: Xxh3::new(),
             bytes: 0,
             unsynced: 0,
-            _lock: lock,
         };
-        writer.write(MAGIC)?;
+        writer.write(first_line(FORMAT).as_bytes())?;
         writer.add(&rmp_serde::to_vec(header).map_err(io::Error::other)?)?;
         Ok(writer)
     }
@@ -125,9 +126,9 @@ impl SectionWriter {
 
         // Sync before renaming, or a power failure could leave an incomplete file under the final name.
         self.file.get_ref().sync_all()?;
-        fs::rename(temporary_path(&self.dir), self.dir.join(NAME))?;
+        fs::rename(temporary_path(&self.path), &self.path)?;
         // Syncing the directory makes the rename durable, but not every file system supports it.
-        let _ = File::open(&self.dir).and_then(|dir| dir.sync_all());
+        let _ = File::open(self.path.with_file_name(".")).and_then(|dir| dir.sync_all());
         Ok(self.bytes)
     }
 }
@@ -135,101 +136,129 @@ impl SectionWriter {
 impl Drop for SectionWriter {
     /// Deletes an incomplete file, which may have filled the disk.
     fn drop(&mut self) {
-        let _ = fs::remove_file(temporary_path(&self.dir));
+        let _ = fs::remove_file(temporary_path(&self.path));
     }
 }
 
-/// Reads the sections of a verified state file.
+/// Reads the sections of a state file.
 pub(crate) struct SectionReader {
     file: BufReader<File>,
-    /// The file size, which also bounds the length of any record.
-    pub(crate) bytes: u64,
+    /// The file size, which bounds the length of any record.
+    bytes: u64,
+    format: u32,
+    pub(crate) header: Header,
 }
 
 impl SectionReader {
-    /// Opens a file and verifies all of it up front, so that no part of a corrupt file is ever used. `progress` is
-    /// called after each record.
+    /// Opens a file, and reads its header.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, corrupt, too old or from another mesh.
-    pub(crate) fn open(path: &Path, expected: &Header, progress: impl Fn()) -> io::Result<Self> {
+    /// Fails if the file is unreadable, is not a state file, or has a later format.
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
-        let mut reader = Self {
-            file: BufReader::new(file),
+        let mut file = BufReader::new(file);
+
+        let format = read_format(&mut file)?;
+        let header = read_record(&mut file, HEAD_BYTES_MAX)?;
+        let header = rmp_serde::from_slice(&header).map_err(|_| damaged())?;
+        Ok(Self {
+            file,
             bytes,
-        };
-
-        let header = reader.verify(progress).map_err(|error| {
-            let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
-            if is_truncated { damaged() } else { error }
-        })?;
-        header.check(expected)?;
-
-        // Rewind and skip the header, so that the next record is the first section.
-        reader.file.seek(io::SeekFrom::Start(MAGIC.len() as u64))?;
-        reader.next()?;
-        Ok(reader)
+            format,
+            header,
+        })
     }
 
-    /// Reads the whole file, checks its magic bytes and checksum, and returns its header.
-    fn verify(&mut self, progress: impl Fn()) -> io::Result<Header> {
-        if self.read::<{ MAGIC.len() }>()? != MAGIC {
-            return Err(invalid(
-                "the file is not a state file, or was written by an incompatible version",
-            ));
-        }
+    /// Verifies the whole file. This must precede [`Self::next_section`], so that no part of a corrupt file is ever
+    /// used. `progress` is called after each record.
+    pub(crate) fn verify(&mut self, progress: impl Fn()) -> io::Result<()> {
+        let first_section = self.file.stream_position()?;
+        let first_line = first_line(self.format);
+        self.file
+            .seek(io::SeekFrom::Start(first_line.len() as u64))?;
 
-        let mut header = None;
         let mut checksum = Xxh3::new();
-        checksum.update(MAGIC);
-        while let Some(record) = self.next()? {
+        checksum.update(first_line.as_bytes());
+        loop {
+            let record = read_record(&mut self.file, self.bytes)?;
             checksum.update(&(record.len() as u32).to_le_bytes());
             checksum.update(&record);
-            if header.is_none() {
-                header = Some(record);
+            if record.is_empty() {
+                break;
             }
             progress();
         }
-        // The checksum also covers the empty record that marks the end.
-        checksum.update(&0_u32.to_le_bytes());
 
-        if self.read()? != checksum.digest128().to_le_bytes() {
+        let mut stored = [0; 16];
+        read_exact(&mut self.file, &mut stored)?;
+        if stored != checksum.digest128().to_le_bytes() {
             return Err(damaged());
         }
-        rmp_serde::from_slice(&header.unwrap_or_default()).map_err(|_| damaged())
+        self.file.seek(io::SeekFrom::Start(first_section))?;
+        Ok(())
     }
 
-    /// Returns the next record, or `None` at the end marker.
-    pub(crate) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let length = u32::from_le_bytes(self.read()?);
-        if u64::from(length) > self.bytes {
-            return Err(damaged());
+    /// Returns the next section in the current format, or `None` at the end marker.
+    pub(crate) fn next_section(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut section = read_record(&mut self.file, self.bytes)?;
+        if section.is_empty() {
+            return Ok(None);
         }
-        let mut record = vec![0; length as usize];
-        self.file.read_exact(&mut record)?;
-        Ok((length > 0).then_some(record))
-    }
 
-    fn read<const N: usize>(&mut self) -> io::Result<[u8; N]> {
-        let mut bytes = [0; N];
-        self.file.read_exact(&mut bytes).map(|()| bytes)
+        if self.format == 1 {
+            let saved_at = WallMs(self.header.saved_ms);
+            section = convert_format_1(&section, saved_at).map_err(|_| damaged())?;
+        }
+        Ok(Some(section))
     }
 }
 
-/// Creates the directory if it is missing, and checks that files can be created in it.
-pub(crate) fn check_dir(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
-    let probe = dir.join("probe");
-    owner_only().open(&probe)?;
-    // Another gateway that shares the directory may have removed the file already.
-    let _ = fs::remove_file(probe);
-    Ok(())
+fn first_line(format: u32) -> String {
+    format!("{MAGIC}{format}\n")
+}
+
+/// Reads the first line, and returns the format version if this gateway can read it.
+fn read_format(file: &mut impl BufRead) -> io::Result<u32> {
+    let mut line = Vec::new();
+    file.take(HEAD_BYTES_MAX).read_until(b'\n', &mut line)?;
+    let line = String::from_utf8_lossy(&line);
+
+    let number = line.strip_prefix(MAGIC).map(str::trim_end);
+    match number.and_then(|number| number.parse().ok()) {
+        Some(format @ 1..=FORMAT) => Ok(format),
+        Some(format) if format > FORMAT => Err(invalid(format!(
+            "it has format {format}, which needs a later version of Covey"
+        ))),
+        _ => Err(invalid("it is corrupt, or not a state file")),
+    }
+}
+
+/// Reads a record of at most `bytes_max` bytes. The end marker is an empty record.
+fn read_record(file: &mut impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut length = [0; 4];
+    read_exact(file, &mut length)?;
+    let length = u32::from_le_bytes(length);
+    if u64::from(length) > bytes_max {
+        return Err(damaged());
+    }
+
+    let mut record = vec![0; length as usize];
+    read_exact(file, &mut record)?;
+    Ok(record)
+}
+
+/// Fills `buffer`, and reports a file that ends early as corrupt.
+fn read_exact(file: &mut impl Read, buffer: &mut [u8]) -> io::Result<()> {
+    match file.read_exact(buffer) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged()),
+        result => result,
+    }
 }
 
 /// Returns options for creating a file that only its owner can read. The state file needs this, because it contains
 /// worker addresses and prompt hashes.
-fn owner_only() -> OpenOptions {
+pub(crate) fn owner_only() -> OpenOptions {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
@@ -237,8 +266,8 @@ fn owner_only() -> OpenOptions {
     options
 }
 
-fn temporary_path(dir: &Path) -> PathBuf {
-    dir.join(NAME).with_extension("new")
+fn temporary_path(path: &Path) -> PathBuf {
+    path.with_extension("new")
 }
 
 fn invalid(message: impl Into<String>) -> io::Error {
@@ -246,91 +275,93 @@ fn invalid(message: impl Into<String>) -> io::Error {
 }
 
 pub(crate) fn damaged() -> io::Error {
-    invalid("the file is corrupt")
+    invalid("it is corrupt")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn header(cluster: &str, key_id: u64, saved_ms: u64) -> Header {
+    fn header(cluster: &str, key_id: u64) -> Header {
         Header {
             cluster: cluster.to_owned(),
             key_id,
-            saved_ms,
+            saved_ms: 5,
         }
     }
 
-    fn save(dir: &Path, sections: &[&[u8]]) -> SectionWriter {
-        let mut writer = SectionWriter::create(dir, &header("covey", 7, 0)).expect("a directory");
+    fn save(path: &Path, sections: &[&[u8]]) -> SectionWriter {
+        let mut writer = SectionWriter::create(path, &header("covey", 7)).expect("a directory");
         for section in sections {
             writer.add(section).expect("room");
         }
         writer
     }
 
-    fn load(dir: &Path, expected: &Header) -> Result<Vec<Vec<u8>>, String> {
-        let mut reader = SectionReader::open(&dir.join(NAME), expected, || {})
-            .map_err(|error| error.to_string())?;
-        Ok(std::iter::from_fn(|| reader.next().expect("an intact file")).collect())
+    fn load(path: &Path) -> Result<Vec<Vec<u8>>, String> {
+        let mut reader = SectionReader::open(path).map_err(|error| error.to_string())?;
+        reader.verify(|| {}).map_err(|error| error.to_string())?;
+        Ok(std::iter::from_fn(|| reader.next_section().expect("an intact file")).collect())
     }
 
+    // Other bytes need a new format version, and a conversion of this one.
     #[test]
-    fn a_directory_is_usable_only_if_a_file_can_be_created_in_it() {
-        let parent = tempfile::tempdir().expect("a directory");
-        let dir = parent.path().join("new/state");
-        check_dir(&dir).expect("it is created");
-        assert_eq!(fs::read_dir(&dir).expect("a directory").count(), 0);
-        // Permissions do not stop root, but a directory cannot be opened as a file.
-        fs::create_dir(dir.join("probe")).expect("a directory");
-        assert!(check_dir(&dir).is_err());
+    fn the_framing_of_format_2_is_pinned() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("replica");
+        save(&path, &[b"one"]).finish().expect("room");
+
+        let body = b"covey replica 2\n\x09\0\0\0\x93\xa5covey\x07\x05\x03\0\0\0one\0\0\0\0";
+        let checksum = xxhash_rust::xxh3::xxh3_128(body).to_le_bytes();
+        assert_eq!(
+            fs::read(path).expect("the file"),
+            [&body[..], &checksum].concat()
+        );
     }
 
     #[test]
     fn an_unfinished_save_leaves_the_previous_file() {
         let dir = tempfile::tempdir().expect("a directory");
-        save(dir.path(), &[b"one", b"two"]).finish().expect("room");
-        drop(save(dir.path(), &[b"three"]));
-        let sections = load(dir.path(), &header("covey", 7, 0));
-        assert_eq!(sections, Ok(vec![b"one".to_vec(), b"two".to_vec()]));
-        assert!(!temporary_path(dir.path()).exists());
+        let path = dir.path().join("replica");
+        save(&path, &[b"one", b"two"]).finish().expect("room");
+        drop(save(&path, &[b"three"]));
+        assert_eq!(load(&path), Ok(vec![b"one".to_vec(), b"two".to_vec()]));
+        assert!(!temporary_path(&path).exists());
     }
 
     #[test]
     fn each_changed_byte_and_each_cut_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
-        save(dir.path(), &[b"one", b"two"]).finish().expect("room");
-        let path = dir.path().join(NAME);
+        let path = dir.path().join("replica");
+        save(&path, &[b"one", b"two"]).finish().expect("room");
         let intact = fs::read(&path).expect("the file");
         for at in 0..intact.len() {
-            let mut changed = intact.clone();
-            changed[at] ^= 0x81;
-            for bytes in [&changed[..], &intact[..at]] {
+            let flipped = [0x81, 0x03].map(|bits| {
+                let mut changed = intact.clone();
+                changed[at] ^= bits;
+                changed
+            });
+            for bytes in [&flipped[0][..], &flipped[1][..], &intact[..at]] {
                 fs::write(&path, bytes).expect("room");
-                assert!(load(dir.path(), &header("covey", 7, 0)).is_err(), "{at}");
+                assert!(load(&path).is_err(), "{at}");
             }
         }
     }
 
     #[test]
-    fn foreign_and_old_files_are_ignored_with_their_reason() {
-        let dir = tempfile::tempdir().expect("a directory");
-        save(dir.path(), &[b"one"]).finish().expect("room");
-        for (expected, reason) in [
-            (
-                header("other", 7, 0),
-                "the file belongs to cluster \"covey\"",
-            ),
-            (
-                header("covey", 8, 0),
-                "the file was written with a different hash key",
-            ),
-            (
-                header("covey", 7, 2 * AGE_MAX.as_millis() as u64),
-                "the file is 48 hours old",
-            ),
+    fn commands_follow_a_new_key_or_mode_but_stay_within_a_cluster() {
+        let standalone = HashKey::ZERO.id().0;
+        for (theirs, ours, kinship) in [
+            (("a", 7), ("a", 7), Kinship::SameMesh),
+            (("a", 7), ("a", 8), Kinship::OtherKey),
+            (("covey", standalone), ("a", 7), Kinship::OtherKey),
+            (("a", 7), ("covey", standalone), Kinship::OtherKey),
+            (("a", 7), ("b", 7), Kinship::OtherCluster),
+            (("a", 7), ("b", 8), Kinship::OtherCluster),
+            (("a", standalone), ("b", standalone), Kinship::OtherCluster),
         ] {
-            assert_eq!(load(dir.path(), &expected), Err(reason.to_owned()));
+            let found = header(theirs.0, theirs.1).kinship(&header(ours.0, ours.1));
+            assert_eq!(found, kinship, "{theirs:?}, {ours:?}");
         }
     }
 }

@@ -219,4 +219,13 @@ impl Shared {
             .wait_while_for(&mut has_stopped, |has_stopped| !*has_stopped, timeout);
         *has_stopped
     }
+
+    /// Updates the published statistics about the state files.
+    pub(crate) fn update_saved(&self, change: impl Fn(&mut SavedState)) {
+        self.saved.rcu(|before| {
+            let mut state = SavedState::clone(before);
+            change(&mut state);
+            state
+        });
+    }
 }

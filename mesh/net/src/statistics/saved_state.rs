@@ -1,4 +1,6 @@
-//! [`SavedState`]: statistics about the state file.
+//! [`SavedState`]: statistics about the state files.
+
+use crate::persistence::state_dir::UnusedFile;
 
 /// The results of loading and saving the state file since the process started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,6 +13,13 @@ pub struct SavedState {
     pub bytes: u64,
     /// The error from the last save, or `None` if it succeeded.
     pub error: Option<String>,
-    /// Why the file was ignored at startup, if it was.
-    pub ignored: Option<String>,
+    /// The files that the gateway could not use, as of its start or its last save.
+    pub unused: Vec<UnusedFile>,
+}
+
+impl SavedState {
+    /// Returns the unused files that an operator should look at.
+    pub fn needs_attention(&self) -> impl Iterator<Item = &UnusedFile> {
+        self.unused.iter().filter(|file| file.needs_attention)
+    }
 }

@@ -1,0 +1,196 @@
+//! The files in the state directory, and the rule that a save never destroys a file that the gateway could not use.
+//!
+//! `replica` holds the whole replica. `commands` repeats only the operators' commands, so that they survive when the much
+//! larger `replica` is damaged or unreadable (I23).
+//!
+//! Before a save replaces a file that the gateway could not use, it *sets that file aside* as `NAME.unused-N`. Every
+//! start tries those files again, because the gateway may have the right version or secret by then. A file that was
+//! loaded is deleted after the next save. If all numbers are taken, saving fails until an operator deletes a file.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+use tracing::warn;
+
+use crate::persistence::state_file::{Header, Kinship, SectionReader, owner_only};
+
+/// How many files of each kind can be set aside.
+const SET_ASIDE_MAX: u32 = 4;
+
+/// The two kinds of state file. Both have the same format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Commands,
+    Replica,
+}
+
+impl Kind {
+    /// The kinds in the order in which they are saved and loaded.
+    pub(crate) const ALL: [Self; 2] = [Self::Commands, Self::Replica];
+
+    /// Returns the name of the file that saves write.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Commands => "commands",
+            Self::Replica => "replica",
+        }
+    }
+
+    /// Returns the names under which files of this kind are set aside.
+    pub(crate) fn aside_names(self) -> impl Iterator<Item = String> {
+        (1..=SET_ASIDE_MAX).map(move |number| format!("{}.unused-{number}", self.name()))
+    }
+
+    /// Returns why a gateway with the header `ours` cannot use all of a file with the header `theirs`, if it cannot.
+    pub(crate) fn objection(self, theirs: &Header, ours: &Header) -> Option<String> {
+        match (theirs.kinship(ours), self) {
+            (Kinship::SameMesh, _) | (Kinship::OtherKey, Self::Commands) => None,
+            (Kinship::OtherKey, Self::Replica) => {
+                Some("its coverage needs another secret file".to_owned())
+            }
+            (Kinship::OtherCluster, _) => {
+                Some(format!("it belongs to cluster {:?}", theirs.cluster))
+            }
+        }
+    }
+}
+
+/// A file as it was at some moment. Another gateway that shares the directory may have replaced it since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SeenFile {
+    pub(crate) name: String,
+    /// The file's size and modification time, or `None` if the disk did not respond.
+    pub(crate) version: Option<(u64, SystemTime)>,
+}
+
+impl SeenFile {
+    /// Looks at a file.
+    pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
+        let metadata = fs::metadata(dir.join(name))?;
+        Ok(Self {
+            name: name.to_owned(),
+            version: Some((metadata.len(), metadata.modified()?)),
+        })
+    }
+
+    /// Returns whether the file is known to have been deleted or replaced.
+    fn is_gone(&self, dir: &Path) -> bool {
+        match Self::new(dir, &self.name) {
+            Ok(now) => self.version.is_some() && self.version != now.version,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+}
+
+/// A file in the state directory that the gateway could not use, and keeps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnusedFile {
+    pub(crate) file: SeenFile,
+    /// Why the file could not be used.
+    pub reason: String,
+    /// False for the coverage that a standalone gateway leaves behind when it joins a mesh, which is no fault.
+    pub needs_attention: bool,
+}
+
+impl UnusedFile {
+    pub(crate) const fn new(file: SeenFile, reason: String) -> Self {
+        Self {
+            file,
+            reason,
+            needs_attention: true,
+        }
+    }
+
+    /// Returns the file's name within the state directory.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.file.name
+    }
+}
+
+/// The state directory during one save. Gateways that share a directory save one at a time.
+pub(crate) struct LockedDir<'a> {
+    dir: &'a Path,
+    _lock: File,
+}
+
+impl<'a> LockedDir<'a> {
+    /// Creates the directory if it has been deleted, and waits for its lock.
+    pub(crate) fn new(dir: &'a Path) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        let lock = owner_only().open(dir.join("lock"))?;
+        // Some network file systems do not support locks. There, the checksum catches interleaved writes.
+        let _ = lock.lock();
+        Ok(Self { dir, _lock: lock })
+    }
+
+    /// Drops the files that someone else has deleted or replaced from `unused`.
+    pub(crate) fn refresh(&self, unused: &mut Vec<UnusedFile>) {
+        unused.retain(|unused| !unused.file.is_gone(self.dir));
+    }
+
+    /// Sets the current file of a kind aside, unless a gateway with the header `ours` may replace it. Updates `unused`.
+    ///
+    /// # Errors
+    /// Fails if the file must be kept, but cannot be set aside.
+    pub(crate) fn make_room(
+        &self,
+        kind: Kind,
+        ours: &Header,
+        unused: &mut Vec<UnusedFile>,
+    ) -> io::Result<()> {
+        let is_current = |unused: &UnusedFile| unused.name() == kind.name();
+        if !unused.iter().any(is_current) {
+            unused.extend(self.find_foreign(kind, ours)?);
+        }
+        let Some(current) = unused.iter_mut().find(|unused| is_current(unused)) else {
+            return Ok(());
+        };
+
+        let free_name = kind
+            .aside_names()
+            .find(|name| !self.dir.join(name).exists());
+        let Some(name) = free_name else {
+            return Err(io::Error::other(format!(
+                "{} is unusable, and {SET_ASIDE_MAX} files are set aside already; delete some",
+                kind.name()
+            )));
+        };
+
+        let path = self.dir.join(&name);
+        fs::rename(self.dir.join(kind.name()), &path)?;
+        if current.needs_attention {
+            warn!(file = %path.display(), "set a state file aside, because {}", current.reason);
+        }
+        current.file.name = name;
+        Ok(())
+    }
+
+    /// Returns the current file of a kind if it is not this mesh's. Since the start, a gateway of a later version, or one
+    /// without a [claim](super::claim), may have written it.
+    fn find_foreign(&self, kind: Kind, ours: &Header) -> io::Result<Option<UnusedFile>> {
+        let file = match SeenFile::new(self.dir, kind.name()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+
+        let objection = match SectionReader::open(&self.dir.join(kind.name())) {
+            Ok(reader) => kind.objection(&reader.header, ours),
+            Err(error) => Some(error.to_string()),
+        };
+        Ok(objection.map(|reason| UnusedFile::new(file, reason)))
+    }
+
+    /// Deletes the files that were set aside and then `loaded`. The save that has just ended contains their state.
+    pub(crate) fn delete_loaded(&self, loaded: &[SeenFile]) {
+        for file in loaded {
+            let is_unchanged = SeenFile::new(self.dir, &file.name).is_ok_and(|now| now == *file);
+            if is_unchanged {
+                // If this fails, the next start loads the file again, which does no harm.
+                let _ = fs::remove_file(self.dir.join(&file.name));
+            }
+        }
+    }
+}
