@@ -163,7 +163,7 @@ const REQUIRED: &str = "
     worker-probed metrics-read owner-blocked owners-frozen restart-counted
     worker-killed request-rejected request-repeated request-queued room-awaited queue-full request-pushed-out key-passed-flood request-preempted
     request-text request-non-streaming request-second-pool request-transferred request-abandoned prefill-failed
-    warm-restart warm-restart-in-sections
+    warm-restart warm-restart-in-sections restart-with-commands
     path-refused path-reset path-dropped path-forbidden worker-failing probe-timeout connect-timeout request-unanswered
     request-hedged hedge-won
     request-rate-limited request-adapter request-sequences request-ignored-sequences request-ignored-text request-computation

@@ -160,6 +160,11 @@ pub const MUTANTS: &[Mutant] = &[
             save are lost",
     },
     Mutant {
+        name: "commands-not-restored",
+        found_by: FoundBy::Swarm(69),
+        description: "a gateway that cannot use its saved replica forgets the saved drains too",
+    },
+    Mutant {
         name: "advertises-while-dirty",
         found_by: FoundBy::Swarm(3),
         description: "a dirty replica reports that it is clean and advertises its digest",

@@ -179,6 +179,9 @@ pub struct SavePlan {
     /// Bitmask of the gateways that lose their disks when they restart.
     #[serde(default)]
     pub lost_disks: u64,
+    /// A bitmask of the gateways that cannot use their saved replica, and restart with only the operators' commands.
+    #[serde(default)]
+    pub lost_replicas: u64,
 }
 
 /// How engines publish KV events, and how unreliable their delivery is.

@@ -1,19 +1,26 @@
 //! Simulates warm restarts. A gateway periodically saves its replica to disk while it keeps running, and merges the
 //! saved state when it next starts.
 //!
-//! A save is written one section at a time, and replaces the previous file only when complete. Corruption is not
-//! simulated: gateways ignore a damaged file entirely, which is equivalent to losing the disk.
+//! A save first writes the operators' commands. The replica is then written one section at a time, and replaces the
+//! previous file only when complete. A replica that is damaged, or was written with another hash key, counts as lost.
 
 use covey_mesh::node::{MalformedSection, Restore, Save};
+use covey_mesh::status::Phase;
 
 use super::World;
 use super::event::Event;
+use crate::check::invariants::i23_commands::Drains;
+use crate::scenario::has_node;
 
 /// A gateway's persistent storage.
 #[derive(Default)]
 pub(super) struct Disk {
     /// The sections of the last complete save.
     file: Vec<Vec<u8>>,
+    /// The commands of the last save that was started, and the drains that the replica had at that time.
+    commands: Option<(Vec<u8>, Drains)>,
+    /// The drains that the running process must have once it has joined.
+    expected_drains: Option<Drains>,
     /// The save in progress, and its sections so far.
     in_progress: Option<(Save, Vec<Vec<u8>>)>,
 }
@@ -23,6 +30,7 @@ impl Disk {
     /// from an older snapshot must not finish that save, or the file would count ops that its later sections lack.
     pub(super) fn abandon_save(&mut self) {
         self.in_progress = None;
+        self.expected_drains = None;
     }
 }
 
@@ -66,6 +74,9 @@ impl World {
         else {
             return false;
         };
+        if sections.is_empty() {
+            slot.disk.commands = Some((node.save_commands(), Drains::new(node.replica())));
+        }
 
         let Some(section) = node.save_section(&mut save) else {
             return false;
@@ -80,25 +91,30 @@ impl World {
         slot.disk.in_progress.is_some()
     }
 
-    /// Merges a gateway's saved replica into its newly started node, unless the plan says that the disk was lost.
+    /// Loads a gateway's files into its newly started node, except those that the plan says were lost.
     pub(super) fn restore_from_disk(&mut self, slot_index: usize) {
         let now = self.mono_time(slot_index);
         let wall = self.wall_time(slot_index);
-        let keeps_disk = self
-            .plan
-            .saves
-            .is_some_and(|saves| !crate::scenario::has_node(saves.lost_disks, slot_index));
-
         let slot = &mut self.slots[slot_index];
-        let Some(node) = &mut slot.node else { return };
-        if !keeps_disk || slot.disk.file.is_empty() {
+        let (Some(saves), Some(node), Some((commands, drains))) =
+            (self.plan.saves, &mut slot.node, &slot.disk.commands)
+        else {
+            return;
+        };
+        if has_node(saves.lost_disks, slot_index) {
             return;
         }
 
+        let mut result = node.restore_commands(now, wall, commands);
+        slot.disk.expected_drains = Some(drains.clone());
+
+        if has_node(saves.lost_replicas, slot_index) {
+            slot.disk.file.clear();
+        }
         let mut restore = Restore::default();
-        let mut sections = slot.disk.file.iter();
-        let result =
-            sections.try_for_each(|section| node.restore_section(now, wall, &mut restore, section));
+        for section in &slot.disk.file {
+            result = result.and_then(|()| node.restore_section(now, wall, &mut restore, section));
+        }
 
         // Tell the reference model if old replica IDs were pruned from the restored version vector.
         if node.vector().watermark() > covey_crdt::id::ReplicaId(0) {
@@ -106,6 +122,7 @@ impl World {
         }
 
         match result {
+            Ok(()) if slot.disk.file.is_empty() => self.increment_counter("restart-with-commands"),
             Ok(()) if slot.disk.file.len() > 1 => {
                 self.increment_counter("warm-restart-in-sections")
             }
@@ -114,6 +131,21 @@ impl World {
                 "codec",
                 format!("gw-{slot_index} cannot read its saved replica"),
             ),
+        }
+    }
+
+    /// Checks a restarted gateway's drains, after the turn in which it has joined.
+    pub(super) fn check_restored_drains(&mut self, slot_index: usize) {
+        let slot = &mut self.slots[slot_index];
+        let Some(node) = &slot.node else { return };
+        let is_halted = node.next_deadline().is_none();
+        if node.phase() == Phase::Joining || is_halted {
+            return;
+        }
+
+        if let Some(drains) = slot.disk.expected_drains.take() {
+            let violations = drains.check(slot.name.as_str(), node.replica());
+            self.outcome.violations.extend(violations);
         }
     }
 }

@@ -61,6 +61,7 @@ impl World {
         slot.log_growth
             .add(mono, node.retained_bytes().saturating_sub(retained_before));
 
+        self.check_restored_drains(slot_index);
         self.finish_turn(slot_index);
         if let Some(peer) = lost_peer {
             self.check_withdrawn(slot_index, peer);

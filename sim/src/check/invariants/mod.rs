@@ -18,6 +18,7 @@ mod i1_equal_vectors_equal_state;
 mod i20_rejections;
 pub(crate) mod i21_zones;
 pub(crate) mod i22_removals;
+pub(crate) mod i23_commands;
 mod i2_bounds;
 mod i2_top_k;
 mod i3_prefix_closed;

@@ -165,12 +165,22 @@ impl Plan {
             return;
         };
 
+        // Usually all gateways lose their replicas at once, as they do when the hash key changes.
+        let mut lost_replicas = 0;
+        if let Some(mut random) = self.enable_with_chance("lost-replicas", 0.3) {
+            lost_replicas = (1 << self.nodes) - 1;
+            if random.chance(0.3) {
+                lost_replicas = random.below(1 << self.nodes);
+            }
+        }
+
         self.saves = Some(SavePlan {
             // Longer runs save less often.
             interval_ms: random.log_uniform_int(500, 5_000) * (1 + self.faults_ms / 30_000),
             section_ms: random.log_uniform_int(2, 200),
             // Intersecting two random bitmasks selects each gateway with probability ¼.
             lost_disks: random.below(1 << self.nodes) & random.below(1 << self.nodes),
+            lost_replicas,
         });
 
         if random.chance(0.5) {

@@ -383,6 +383,7 @@ fn gateway_plan(keys: &Keys, zones: &[Zone]) -> Result<Plan, KeyError> {
             // Real gateways write their state file in sections, with this pause in between.
             section_ms: 5,
             lost_disks: 0,
+            lost_replicas: 0,
         }),
         ..Plan::default()
     })
