@@ -2,7 +2,7 @@
 //!
 //! A gateway *lists* a worker if the worker is in its configuration. A `slot` is a gateway's index.
 
-use covey_crdt::id::WorkerId;
+use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::op::WorkerUpdate;
 use covey_mesh::input::Local;
 
@@ -84,6 +84,12 @@ impl World {
         else {
             return;
         };
+
+        // A gateway that restores a saved removal of an unknown worker writes the lowest incarnation, which replaces no
+        // record anywhere. The original removal was checked when it was written.
+        if update.incarnation == Incarnation::unknown().next(BootId::removed()) {
+            return;
+        }
 
         let engine = &self.engines[index];
         let removes_worker = update.incarnation.is_removed() && !engine.is_removal_ordered;
