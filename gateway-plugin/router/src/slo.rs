@@ -9,12 +9,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Slo {
     /// The base limit for the time to first token (TTFT), in milliseconds.
+    #[serde(rename = "ttft_ms")]
     pub ttft_ms: f64,
     /// The additional TTFT allowed per 1,000 prompt tokens, in milliseconds.
+    #[serde(rename = "ttft_per_1000_tokens_ms")]
     pub ttft_per_1000_tokens_ms: f64,
     /// The limit for a response's mean time per output token (TPOT), in milliseconds.
+    #[serde(rename = "tpot_ms")]
     pub tpot_ms: f64,
     /// The fraction of requests that must meet both limits, from 0 to 1.
+    #[serde(rename = "target")]
     pub target: f64,
 }
 

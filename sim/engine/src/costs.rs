@@ -12,14 +12,19 @@ const CERTAIN: u64 = 1 << FRACTION_BITS;
 #[serde(deny_unknown_fields, default)]
 pub struct StepCosts {
     /// Time that every step spends on scheduling, kernel launches and synchronization between GPUs.
+    #[serde(rename = "step_overhead_us")]
     pub step_overhead_us: u64,
     /// Time that each decoding request adds to a step, regardless of its context length.
+    #[serde(rename = "decode_per_request_us")]
     pub decode_per_request_us: u64,
     /// Time to read the weights of all experts in a mixture-of-experts (MoE) model.
+    #[serde(rename = "expert_read_us")]
     pub expert_read_us: u64,
     /// The fraction of the experts that one token uses, in parts per million.
+    #[serde(rename = "active_experts_ppm")]
     pub active_experts_ppm: u32,
     /// Delay before a new request can be scheduled, for HTTP handling and tokenization. Other requests keep running.
+    #[serde(rename = "request_overhead_us")]
     pub request_overhead_us: u64,
 }
 

@@ -9,8 +9,10 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 pub struct Span {
     /// The first gateway.
+    #[serde(rename = "first")]
     pub first: u16,
     /// The last gateway.
+    #[serde(rename = "last")]
     pub last: u16,
 }
 
@@ -47,54 +49,74 @@ impl fmt::Display for Span {
 
 /// A network partition, described by the gateway links that it blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub enum Cut {
     /// Between two groups of gateways.
+    #[serde(rename = "split")]
     Split {
         /// One group, as a bitmask.
+        #[serde(rename = "side")]
         side: u64,
     },
     /// Between one gateway and all others.
+    #[serde(rename = "isolate")]
     Isolate {
         /// The gateway.
+        #[serde(rename = "node")]
         node: usize,
     },
     /// From one gateway to another, but not in the other direction.
+    #[serde(rename = "one-way")]
     OneWay {
         /// The sender.
+        #[serde(rename = "from")]
         from: usize,
         /// The receiver.
+        #[serde(rename = "to")]
         to: usize,
     },
     /// Between two gateways, in both directions.
+    #[serde(rename = "pair")]
     Pair {
         /// One gateway.
+        #[serde(rename = "one")]
         one: usize,
         /// The other gateway.
+        #[serde(rename = "other")]
         other: usize,
     },
     /// From all others to one gateway.
+    #[serde(rename = "inbound")]
     Inbound {
         /// The gateway.
+        #[serde(rename = "node")]
         node: usize,
     },
     /// From one gateway to all others.
+    #[serde(rename = "outbound")]
     Outbound {
         /// The gateway.
+        #[serde(rename = "node")]
         node: usize,
     },
     /// Between two spans of gateways, which may overlap.
+    #[serde(rename = "between")]
     Between {
         /// One span.
+        #[serde(rename = "one")]
         one: Span,
         /// The other span.
+        #[serde(rename = "other")]
         other: Span,
     },
     /// From one span of gateways to another, but not in the other direction.
+    #[serde(rename = "directed")]
     Directed {
         /// The senders.
+        #[serde(rename = "from")]
         from: Span,
         /// The receivers.
+        #[serde(rename = "to")]
         to: Span,
     },
 }

@@ -14,14 +14,19 @@ pub const MILLION: u64 = 1_000_000;
 #[serde(deny_unknown_fields)]
 pub struct PathOverride {
     /// The paths, described as the partition that would block them.
+    #[serde(rename = "links")]
     pub links: Cut,
     /// The one-way delay in microseconds.
+    #[serde(rename = "delay_us")]
     pub delay_us: Option<u64>,
     /// The maximum random extra delay in microseconds.
+    #[serde(rename = "jitter_us")]
     pub jitter_us: Option<u64>,
     /// The packet loss in parts per million.
+    #[serde(rename = "loss_ppm")]
     pub loss_ppm: Option<u64>,
     /// How much each gateway can send over all these paths together.
+    #[serde(rename = "bytes_per_s")]
     pub bytes_per_s: Option<u64>,
 }
 
@@ -66,10 +71,13 @@ impl fmt::Display for PathOverride {
 #[serde(deny_unknown_fields)]
 pub struct SendQueuePlan {
     /// The gateways that use these queues.
+    #[serde(rename = "nodes")]
     pub nodes: Vec<usize>,
     /// Queue capacity in bytes. Each peer and traffic class has a separate queue.
+    #[serde(rename = "bytes")]
     pub bytes: u64,
     /// The rate at which each queue drains.
+    #[serde(rename = "bytes_per_s")]
     pub bytes_per_s: u64,
 }
 
@@ -78,21 +86,28 @@ pub struct SendQueuePlan {
 #[serde(deny_unknown_fields, default)]
 pub struct NetworkPlan {
     /// Delay of every frame in milliseconds.
+    #[serde(rename = "delay_ms")]
     pub delay_ms: u64,
     /// The sub-millisecond part of the delay, in microseconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "delay_rest_us", skip_serializing_if = "Option::is_none")]
     pub delay_rest_us: Option<u16>,
     /// Maximum random extra delay in milliseconds. Frames stay in order within a traffic class, but not across classes.
+    #[serde(rename = "jitter_ms")]
     pub jitter_ms: u64,
     /// The packet loss in parts per million.
+    #[serde(rename = "loss_ppm")]
     pub loss_ppm: u64,
     /// How much each gateway can send to all its peers together, or `None` for no limit.
+    #[serde(rename = "bytes_per_s")]
     pub bytes_per_s: Option<u64>,
     /// Paths with other properties. Later entries win.
+    #[serde(rename = "overrides")]
     pub overrides: Vec<PathOverride>,
     /// Probability per frame that its link breaks. All frames in transit on the link are lost.
+    #[serde(rename = "break_chance")]
     pub break_chance: f64,
     /// Small send queues. A link breaks if its queue overflows.
+    #[serde(rename = "queues")]
     pub queues: Option<SendQueuePlan>,
 }
 
@@ -126,10 +141,13 @@ impl fmt::Display for NetworkPlan {
 #[serde(deny_unknown_fields, default)]
 pub struct LinkPlan {
     /// Minimum and maximum time between attempts to connect two gateways, in milliseconds.
+    #[serde(rename = "redial_ms")]
     pub redial_ms: (u64, u64),
     /// A connection breaks after this many milliseconds without a packet. Shorter interruptions only delay frames.
+    #[serde(rename = "idle_timeout_ms")]
     pub idle_timeout_ms: u64,
     /// Handshake duration, as a multiple of the one-way delay.
+    #[serde(rename = "handshake_delays")]
     pub handshake_delays: u64,
 }
 

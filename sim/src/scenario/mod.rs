@@ -5,6 +5,9 @@
 //!
 //! A plan either simulates clients and engines ([`Serving`]), or tests only replication. In the latter case, the
 //! gateways generate synthetic *placements*: records that a worker accepted a prompt.
+//!
+//! Users save plans as scenario files. Every field and variant in a plan therefore states its key in the file with
+//! `serde(rename)`. A Rust name can change freely, but a key cannot, and a new field needs a default.
 
 mod autoscaler;
 mod check;
@@ -40,35 +43,47 @@ pub use zone::Zone;
 #[serde(deny_unknown_fields)]
 pub struct Slow {
     /// The gateway.
+    #[serde(rename = "node")]
     pub node: usize,
     /// Interval between stalls in milliseconds.
+    #[serde(rename = "every_ms")]
     pub every_ms: u64,
     /// Duration of each stall in milliseconds.
+    #[serde(rename = "for_ms")]
     pub for_ms: u64,
 }
 
 /// A defect that remains after the faults have ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub enum Defect {
     /// The gateway has stopped and does not return.
+    #[serde(rename = "dead")]
     Dead,
     /// The gateway cannot exchange frames with any other.
+    #[serde(rename = "isolated")]
     Isolated,
     /// The gateway receives no frames.
+    #[serde(rename = "no-inbound")]
     NoInbound,
     /// Frames from the gateway do not arrive.
+    #[serde(rename = "no-outbound")]
     NoOutbound,
     /// The wall clock steps when the faults end. The gateway must converge like a healthy one.
+    #[serde(rename = "clock")]
     Clock {
         /// Milliseconds ahead of true time; negative if behind.
+        #[serde(rename = "ms")]
         ms: i64,
     },
     /// The gateway stalls periodically.
+    #[serde(rename = "slow")]
     Slow {
         /// Interval between stalls in milliseconds.
+        #[serde(rename = "every_ms")]
         every_ms: u64,
         /// Duration of each stall in milliseconds.
+        #[serde(rename = "for_ms")]
         for_ms: u64,
     },
 }
@@ -78,8 +93,10 @@ pub enum Defect {
 #[serde(deny_unknown_fields)]
 pub struct Broken {
     /// The gateway.
+    #[serde(rename = "node")]
     pub node: usize,
     /// What is wrong with the gateway.
+    #[serde(rename = "defect")]
     pub defect: Defect,
 }
 
@@ -88,83 +105,93 @@ pub struct Broken {
 #[serde(deny_unknown_fields)]
 pub struct Plan {
     /// The seed for all randomness in the run.
+    #[serde(rename = "seed")]
     pub seed: u64,
     /// Number of gateways, up to 320. A plan without clients needs at least two.
+    #[serde(rename = "nodes")]
     pub nodes: usize,
     /// Number of workers.
+    #[serde(rename = "workers")]
     pub workers: usize,
     /// Each worker's cache size in tokens. Blocks have 64 tokens.
+    #[serde(rename = "capacity_tokens")]
     pub capacity_tokens: u64,
     /// Number of conversations that generated placements are drawn from. Conversations share prefixes.
+    #[serde(rename = "sessions")]
     pub sessions: u64,
     /// Maximum length of a generated placement, in blocks.
+    #[serde(rename = "depth_max")]
     pub depth_max: u64,
     /// Placements per minute, summed over all gateways.
+    #[serde(rename = "ops_per_min")]
     pub ops_per_min: u64,
     /// Length of the fault phase, during which faults and load are injected, in milliseconds.
+    #[serde(rename = "faults_ms")]
     pub faults_ms: u64,
     /// How long replicas must stay equal and idle after converging, in milliseconds.
-    #[serde(default)]
+    #[serde(rename = "quiet_ms", default)]
     pub quiet_ms: u64,
     /// How many bits of each block hash to keep. Low values force hash collisions.
+    #[serde(rename = "hash_bits")]
     pub hash_bits: u32,
     /// Maximum number of in-flight prompt hashes that a gateway announces per worker, or 0 for none. If this exceeds
     /// the mesh's per-worker limit, gateways also exceed the overall limit.
-    #[serde(default)]
+    #[serde(rename = "pending_hashes_max", default)]
     pub pending_hashes_max: u64,
     /// The mesh protocol's limits, which a plan can lower.
-    #[serde(default)]
+    #[serde(rename = "sizes", default)]
     pub sizes: Sizes,
     /// Placements expire after this idle time, in milliseconds.
+    #[serde(rename = "idle_ms")]
     pub idle_ms: u64,
     /// Start time of each gateway in milliseconds. If empty, all start within 300 ms.
-    #[serde(default)]
+    #[serde(rename = "starts_ms", default)]
     pub starts_ms: Vec<u64>,
     /// Each wall clock's initial error in milliseconds. If empty, all clocks are correct.
-    #[serde(default)]
+    #[serde(rename = "offsets_ms", default)]
     pub offsets_ms: Vec<i64>,
     /// Drift of each machine's oscillator, and so of both its clocks, in parts per million. If empty, there is no drift.
-    #[serde(default)]
+    #[serde(rename = "drifts_ppm", default)]
     pub drifts_ppm: Vec<i64>,
     /// Network delays and failures.
-    #[serde(default)]
+    #[serde(rename = "network", default)]
     pub network: NetworkPlan,
     /// Gateways that stall periodically.
-    #[serde(default)]
+    #[serde(rename = "slow", default)]
     pub slow: Vec<Slow>,
     /// Additional delay of all membership reports in milliseconds.
-    #[serde(default)]
+    #[serde(rename = "member_delay_ms", default)]
     pub member_delay_ms: u64,
     /// Maximum extra delay for responses to worker probes, in milliseconds.
-    #[serde(default)]
+    #[serde(rename = "probe_delay_ms", default)]
     pub probe_delay_ms: u64,
     /// Gateways with permanent defects. They must be a minority.
-    #[serde(default)]
+    #[serde(rename = "broken", default)]
     pub broken: Vec<Broken>,
     /// Faults in chronological order.
-    #[serde(default)]
+    #[serde(rename = "events", default)]
     pub events: Vec<Event>,
     /// Connection setup and timeouts.
-    #[serde(default)]
+    #[serde(rename = "links", default)]
     pub links: LinkPlan,
     /// KV event delivery, or `None` if the gateways do not subscribe to KV events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "feeds", default, skip_serializing_if = "Option::is_none")]
     pub feeds: Option<FeedPlan>,
     /// Cache layouts for plans with KV events. They are assigned to workers round robin, and an engine switches to the
     /// next one when it restarts. If empty, all caches use the default layout.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "caches", default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CachePlan>,
     /// Blocks that each turn adds to a conversation; 0 for chains of random length.
-    #[serde(default)]
+    #[serde(rename = "turn_blocks", default)]
     pub turn_blocks: u64,
     /// Warm restarts; `None` if gateways do not save their replicas.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "saves", default, skip_serializing_if = "Option::is_none")]
     pub saves: Option<SavePlan>,
     /// Clients and engines; `None` if gateways write generated ops instead of routing requests.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "serving", default, skip_serializing_if = "Option::is_none")]
     pub serving: Option<Serving>,
     /// End of the run in virtual microseconds; `None` if it ends after convergence. Shrinking sets it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "end_us", default, skip_serializing_if = "Option::is_none")]
     pub end_us: Option<u64>,
 }
 
@@ -173,11 +200,13 @@ pub struct Plan {
 #[serde(deny_unknown_fields)]
 pub struct SavePlan {
     /// Time between two saves in milliseconds.
+    #[serde(rename = "interval_ms")]
     pub interval_ms: u64,
     /// Time between two sections of a save in milliseconds.
+    #[serde(rename = "section_ms")]
     pub section_ms: u64,
     /// Bitmask of the gateways that lose their disks when they restart.
-    #[serde(default)]
+    #[serde(rename = "lost_disks", default)]
     pub lost_disks: u64,
 }
 
@@ -186,29 +215,31 @@ pub struct SavePlan {
 #[serde(deny_unknown_fields)]
 pub struct FeedPlan {
     /// Mean time between an engine's event batches, in milliseconds.
+    #[serde(rename = "batch_ms")]
     pub batch_ms: u64,
     /// An engine's cache size in blocks. Duplicate copies of a block count separately.
+    #[serde(rename = "copies")]
     pub copies: u64,
     /// Batches that an engine retains for replays.
     #[serde(rename = "kept")]
     pub retained_batches: u64,
     /// Delay of every message in milliseconds.
-    #[serde(default)]
+    #[serde(rename = "delay_ms", default)]
     pub delay_ms: u64,
     /// Maximum random extra delay in milliseconds. Messages stay in order.
-    #[serde(default)]
+    #[serde(rename = "jitter_ms", default)]
     pub jitter_ms: u64,
     /// Probability that a published message is lost.
-    #[serde(default)]
+    #[serde(rename = "loss", default)]
     pub loss: f64,
     /// Probability that a message arrives twice.
-    #[serde(default)]
+    #[serde(rename = "duplicate", default)]
     pub duplicate: f64,
     /// Probability that a replay ends too early, without its end marker.
-    #[serde(default)]
+    #[serde(rename = "replay_cut", default)]
     pub replay_cut: f64,
     /// Probability that a replay request gets no reply.
-    #[serde(default)]
+    #[serde(rename = "replay_lost", default)]
     pub replay_lost: f64,
 }
 
@@ -217,12 +248,13 @@ pub struct FeedPlan {
 #[serde(deny_unknown_fields)]
 pub struct CachePlan {
     /// The attention groups, indexed by group number.
+    #[serde(rename = "groups")]
     pub groups: Vec<Group>,
     /// Blocks that fit into host memory; 0 if the engine does not offload.
-    #[serde(default)]
+    #[serde(rename = "host_blocks", default)]
     pub host_blocks: u64,
     /// Whether KV events for host memory include the blocks' tokens.
-    #[serde(default)]
+    #[serde(rename = "has_self_describing_events", default)]
     pub has_self_describing_events: bool,
 }
 

@@ -18,59 +18,70 @@ pub(super) const BLOCK_TOKENS_MIN: u32 = 2;
 #[serde(deny_unknown_fields)]
 pub struct Serving {
     /// The requests. Each goes to a random gateway that is ready.
+    #[serde(rename = "workload")]
     pub workload: Source,
     /// Virtual time of the first request in milliseconds. The last one arrives before the fault phase ends.
+    #[serde(rename = "from_ms")]
     pub from_ms: u64,
     /// The engine for workers outside `groups`. Their cache size is the plan's `capacity_tokens`.
-    #[serde(default)]
+    #[serde(rename = "engine", default)]
     pub engine: EnginePlan,
     /// The block size of all engines in tokens, or `None` for the smallest block size among the workloads.
+    #[serde(rename = "block_tokens")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_tokens: Option<u32>,
     /// Explicit worker groups, which are assigned worker numbers starting from 0.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "groups", default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<WorkerGroup>,
     /// Whether requests keep arriving after the fault phase, until every session has ended.
+    #[serde(rename = "runs_to_end")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_to_end: bool,
     /// How the gateways route.
-    #[serde(default)]
+    #[serde(rename = "method", default)]
     pub method: Method,
     /// Whether admission control is on. Only the methods `covey` and `covey-events` use it.
+    #[serde(rename = "admission_control")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub admission_control: bool,
     /// Maximum number of queued requests per gateway, or `None` for the production default.
+    #[serde(rename = "gateway_waiting_max")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_waiting_max: Option<usize>,
     /// How long a request may wait in a gateway's queue, in milliseconds, or `None` for the production default.
+    #[serde(rename = "queue_timeout_ms")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_timeout_ms: Option<u64>,
     /// The cache size that gateways assume, in tokens, or `None` for the actual size.
+    #[serde(rename = "assumed_cache_tokens")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assumed_cache_tokens: Option<u64>,
     /// Router tuning parameters, or `None` for the production defaults.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "tuning", default, skip_serializing_if = "Option::is_none")]
     pub tuning: Option<Tuning>,
     /// The gateways' SLO, or `None` for the production default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "slo", default, skip_serializing_if = "Option::is_none")]
     pub slo: Option<Slo>,
     /// The longest time that a request or a probe needs between a gateway and a worker, in milliseconds.
-    #[serde(default)]
+    #[serde(rename = "worker_delay_ms", default)]
     pub worker_delay_ms: u64,
     /// Whether each router's monotonic clock starts with its process, instead of showing the time of the run.
+    #[serde(rename = "has_local_clocks")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_local_clocks: bool,
     /// Starts and stops workers according to the load.
+    #[serde(rename = "autoscaler")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaler: Option<AutoscalerPlan>,
     /// The zones, which groups and clients may refer to. Unless the list is empty, it covers all gateways in order.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "zones", default, skip_serializing_if = "Vec::is_empty")]
     pub zones: Vec<Zone>,
     /// Whether the routers and mesh nodes are told no zones. Requests still pay the delays between zones.
+    #[serde(rename = "ignores_zones")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_zones: bool,
     /// Changes the routers' random choices, and nothing else.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "router_seed", default, skip_serializing_if = "is_zero")]
     pub router_seed: u64,
 }
 
@@ -83,19 +94,25 @@ const fn is_zero(value: &u64) -> bool {
 #[serde(deny_unknown_fields)]
 pub struct WorkerGroup {
     /// The name by which faults and reports refer to the group.
+    #[serde(rename = "name")]
     pub name: String,
     /// Number of workers in the group.
+    #[serde(rename = "workers")]
     pub workers: usize,
     /// The model that the workers serve. All groups with the same model form a pool.
+    #[serde(rename = "model")]
     pub model: String,
     /// The workers' role in prefill/decode disaggregation.
+    #[serde(rename = "role")]
     pub role: WorkerRole,
     /// Each worker's GPU KV cache size.
+    #[serde(rename = "cache_tokens")]
     pub cache_tokens: u64,
     /// The engine of each worker.
+    #[serde(rename = "engine")]
     pub engine: EnginePlan,
     /// The workers' zone, or `None` if they are next to every gateway.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "zone", default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
 }
 
@@ -175,14 +192,16 @@ impl WorkerGroup {
 
 /// A worker's role in prefill/decode (P/D) disaggregation. The handover follows vLLM's protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum WorkerRole {
     /// Runs both prefill and decode.
+    #[serde(rename = "both")]
     #[default]
     Both,
     /// Prefills prompts for decode workers.
+    #[serde(rename = "prefill")]
     Prefill,
     /// Generates responses. Also prefills short prompts, and all prompts when no prefill worker is available.
+    #[serde(rename = "decode")]
     Decode,
 }
 
@@ -191,45 +210,60 @@ pub enum WorkerRole {
 #[serde(deny_unknown_fields, default)]
 pub struct EnginePlan {
     /// Prefill rate at the start of a prompt.
+    #[serde(rename = "prefill_tokens_per_s")]
     pub prefill_tokens_per_s: u32,
     /// The context length at which prefilling a token takes twice as long, or 0 for a constant rate.
+    #[serde(rename = "attention_tokens")]
     pub attention_tokens: u32,
     /// Maximum number of prompt tokens per step (chunked prefill).
+    #[serde(rename = "chunk_tokens")]
     pub chunk_tokens: u32,
     /// Minimum step duration in microseconds, or 0 if decoding takes no time.
+    #[serde(rename = "decode_step_us")]
     pub decode_step_us: u64,
     /// The rate at which decoding reads context tokens, or 0 if reading takes no time.
+    #[serde(rename = "decode_read_tokens_per_s")]
     pub decode_read_tokens_per_s: u64,
     /// Overheads, and the costs that grow with the batch size.
-    #[serde(skip_serializing_if = "StepCosts::is_zero")]
+    #[serde(rename = "costs", skip_serializing_if = "StepCosts::is_zero")]
     pub costs: StepCosts,
     /// Maximum number of concurrently running requests.
+    #[serde(rename = "running_max")]
     pub running_max: usize,
     /// Maximum number of queued requests. The engine rejects any more with status 503.
+    #[serde(rename = "waiting_max")]
     pub waiting_max: usize,
     /// The rate of loading from host memory, or `None` for four times the prefill rate.
+    #[serde(rename = "host_tokens_per_s")]
     pub host_tokens_per_s: Option<u64>,
     /// The KV transfer rate from prefill to decode workers. Must be at least 1.
+    #[serde(rename = "transfer_tokens_per_s")]
     pub transfer_tokens_per_s: u64,
     /// Attention groups and host memory.
+    #[serde(rename = "cache")]
     pub cache: CachePlan,
     /// The size of the shared external KV store, or `None` if the engine uses no store.
+    #[serde(rename = "external_store_tokens")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external_store_tokens: Option<u64>,
     /// The rate of loading from the external KV store, or `None` for four times the prefill rate.
+    #[serde(rename = "external_store_tokens_per_s")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external_store_tokens_per_s: Option<u64>,
     /// The GPU cache size in the engine's metrics, or `None` for the actual size.
+    #[serde(rename = "reported_cache_tokens")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reported_cache_tokens: Option<u64>,
     /// Whether responses leave out `cached_tokens`.
+    #[serde(rename = "omits_cached_tokens")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_cached_tokens: bool,
     /// Whether the metrics leave out the start time, so that gateways must infer restarts from the counters.
+    #[serde(rename = "omits_start_time")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_start_time: bool,
     /// What the engine reports about itself, or `None` if the gateways take its model from their settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "description", skip_serializing_if = "Option::is_none")]
     pub description: Option<DescriptionPlan>,
 }
 
@@ -238,10 +272,13 @@ pub struct EnginePlan {
 #[serde(deny_unknown_fields, default)]
 pub struct DescriptionPlan {
     /// The loaded LoRA adapters. Requests for other adapters get status 404.
+    #[serde(rename = "adapters")]
     pub adapters: Vec<String>,
     /// The context length, or `None` for no limit. Longer requests get status 400.
+    #[serde(rename = "context_tokens")]
     pub context_tokens: Option<u64>,
     /// Whether the engine states how many requests it runs concurrently. If not, gateways have to learn that.
+    #[serde(rename = "states_slots")]
     pub states_slots: bool,
 }
 

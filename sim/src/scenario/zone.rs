@@ -9,11 +9,13 @@ use super::Span;
 #[serde(deny_unknown_fields)]
 pub struct Zone {
     /// The zone's name.
+    #[serde(rename = "name")]
     pub name: String,
     /// The zone's gateways.
+    #[serde(rename = "gateways")]
     pub gateways: Span,
     /// The zones whose workers these gateways list, including this one, or `None` for all zones.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "lists", default, skip_serializing_if = "Option::is_none")]
     pub lists: Option<Vec<String>>,
 }
 

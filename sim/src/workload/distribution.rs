@@ -23,20 +23,25 @@ pub struct Distribution {
 
 /// A distribution's shape.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum DistributionFamily {
     /// Each number within the bounds is equally likely.
+    #[serde(rename = "uniform")]
     Uniform,
     /// Exponential above the lower bound.
+    #[serde(rename = "exponential")]
     Exponential {
         /// The mean, which must be at least the lower bound.
+        #[serde(rename = "mean")]
         mean: f64,
     },
     /// Log-normal, which has the long tail of real prompts and pauses.
+    #[serde(rename = "log-normal")]
     LogNormal {
         /// The median, which must be positive.
+        #[serde(rename = "median")]
         median: f64,
         /// The 99th percentile, at least the median.
+        #[serde(rename = "p99")]
         p99: f64,
     },
 }

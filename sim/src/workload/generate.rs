@@ -26,22 +26,28 @@ pub const TOKENS_MAX: u64 = 1 << 24;
 
 /// A predefined workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// A long shared prefix with tools, and short pauses.
+    #[serde(rename = "agents")]
     Agents,
     /// A short shared prefix and short turns.
+    #[serde(rename = "chat")]
     Chat,
     /// Questions about one of many long documents.
+    #[serde(rename = "documents")]
     Documents,
     /// One long prefix that all sessions share.
+    #[serde(rename = "hot-prefix")]
     HotPrefix,
     /// Single requests that share nothing.
+    #[serde(rename = "uniform")]
     Uniform,
     /// One system prompt, a long first message, and about 8 turns with tool results. Used by the demo and the live
     /// benchmark.
+    #[serde(rename = "coding-agents")]
     CodingAgents,
     /// Eight short system prompts, short messages and few turns. Used by the live benchmark.
+    #[serde(rename = "short-chat")]
     ShortChat,
 }
 
@@ -49,8 +55,10 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Shape {
     /// Number of shared prefixes. Each session has one of them.
+    #[serde(rename = "prefixes")]
     pub prefixes: u64,
     /// The Zipf exponent for prefix popularity, or 0 if all prefixes are equally popular.
+    #[serde(rename = "zipf")]
     pub zipf: f64,
     /// Length of a shared prefix.
     #[serde(rename = "shared")]
@@ -62,10 +70,13 @@ pub struct Shape {
     #[serde(rename = "next")]
     pub followup_message: Distribution,
     /// Length of a response.
+    #[serde(rename = "output")]
     pub output: Distribution,
     /// Number of turns.
+    #[serde(rename = "turns")]
     pub turns: Distribution,
     /// Time between a response and the next turn.
+    #[serde(rename = "pause_us")]
     pub pause_us: Distribution,
 }
 

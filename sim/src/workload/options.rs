@@ -10,10 +10,13 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields, default)]
 pub struct TenantLimits {
     /// Requests in flight, including queued ones.
+    #[serde(rename = "requests_max")]
     pub requests_max: Option<NonZeroU64>,
     /// Requests per minute.
+    #[serde(rename = "requests_per_minute")]
     pub requests_per_minute: Option<NonZeroU64>,
     /// Prompt and output tokens per minute.
+    #[serde(rename = "tokens_per_minute")]
     pub tokens_per_minute: Option<NonZeroU64>,
 }
 
@@ -29,24 +32,31 @@ impl From<TenantLimits> for RateLimits {
 
 /// What a request asks for, and how much of that the engine really does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum RequestForm {
     /// One completion.
+    #[serde(rename = "plain")]
     #[default]
     Plain,
     /// This many completions (`n`), each of which occupies a slot.
+    #[serde(rename = "sequences")]
     Sequences(u8),
     /// Asks for this many completions, but the engine generates one. vLLM treats `best_of` like this.
+    #[serde(rename = "ignored-sequences")]
     IgnoredSequences(u16),
     /// A text prompt with this many extra bytes that never reach the model, like a field that the chat template omits.
+    #[serde(rename = "ignored-text")]
     IgnoredText(u16),
     /// Runs the model without generating, like an embedding or scoring request.
+    #[serde(rename = "computation")]
     Computation,
     /// Crashes the engine that computes it.
+    #[serde(rename = "crashing")]
     Crashing,
     /// Gets status 500 from every engine, like a request with a dead image link.
+    #[serde(rename = "failing")]
     Failing,
     /// Gets this status if a gateway repeats it after an engine has accepted it, like behind an idempotency check.
+    #[serde(rename = "failing-repeats")]
     FailingRepeats(u16),
 }
 

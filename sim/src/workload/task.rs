@@ -29,12 +29,16 @@ const _: () = assert!(Images::COUNT_MAX * Images::BYTES_MAX <= CONVERSATION_IMAG
 #[serde(deny_unknown_fields, default)]
 pub struct TaskShape {
     /// Number of tasks per session, at least 1.
+    #[serde(rename = "rollouts")]
     pub rollouts: u64,
     /// Single requests between turns.
+    #[serde(rename = "side_calls")]
     pub side_calls: Option<Children>,
     /// Conversations between turns.
+    #[serde(rename = "sub_agents")]
     pub sub_agents: Option<Children>,
     /// Images in the main conversation's messages.
+    #[serde(rename = "images")]
     pub images: Option<Images>,
 }
 
@@ -62,10 +66,13 @@ impl Default for TaskShape {
 #[serde(deny_unknown_fields)]
 pub struct Children {
     /// The fraction of follow-up turns that have children.
+    #[serde(rename = "probability")]
     pub probability: f64,
     /// Number of children before such a turn.
+    #[serde(rename = "count")]
     pub count: Distribution,
     /// The lengths and pauses of each child.
+    #[serde(rename = "shape")]
     pub shape: Shape,
 }
 
@@ -74,12 +81,16 @@ pub struct Children {
 #[serde(deny_unknown_fields)]
 pub struct Images {
     /// The fraction of messages that have images.
+    #[serde(rename = "probability")]
     pub probability: f64,
     /// Number of images in such a message.
+    #[serde(rename = "count")]
     pub count: Distribution,
     /// An image's Base64 size in the request body.
+    #[serde(rename = "bytes")]
     pub bytes: u64,
     /// An image's length in the engine.
+    #[serde(rename = "tokens")]
     pub tokens: Distribution,
 }
 

@@ -312,7 +312,12 @@ impl Format {
 #[serde(untagged)]
 enum SavedTrace {
     Path(PathBuf),
-    WithModel { path: PathBuf, model: String },
+    WithModel {
+        #[serde(rename = "path")]
+        path: PathBuf,
+        #[serde(rename = "model")]
+        model: String,
+    },
 }
 
 impl TryFrom<SavedTrace> for Trace {

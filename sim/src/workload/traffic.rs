@@ -14,16 +14,19 @@ pub const MODEL: &str = "large";
 
 /// Where the requests of a run come from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub enum Source {
     /// The workloads of a scenario file.
+    #[serde(rename = "traffic")]
     Traffic(Vec<Traffic>),
     /// Tiny requests for swarm testing (randomized fault injection).
+    #[serde(rename = "short")]
     Short {
         /// Each tenant's request rate.
+        #[serde(rename = "per_s")]
         per_s: Vec<u64>,
         /// Each tenant's client behaviour. Tenants without an entry use the defaults.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        #[serde(rename = "clients", default, skip_serializing_if = "Vec::is_empty")]
         clients: Vec<ClientPlan>,
     },
 }
@@ -68,63 +71,81 @@ impl Source {
 #[serde(deny_unknown_fields)]
 pub struct Traffic {
     /// The name shown in reports.
+    #[serde(rename = "name")]
     pub name: String,
     /// What the sessions contain.
+    #[serde(rename = "sessions")]
     pub sessions: Sessions,
     /// What generated sessions contain besides one text conversation.
-    #[serde(default, skip_serializing_if = "TaskShape::is_plain")]
+    #[serde(rename = "task", default, skip_serializing_if = "TaskShape::is_plain")]
     pub task: TaskShape,
     /// When sessions start.
+    #[serde(rename = "arrivals")]
     pub arrivals: Arrivals,
     /// Whether the workload pools its clients with other workloads that set this flag. Sessions then start in
     /// proportion to the workloads' client counts, regardless of how long they take.
+    #[serde(rename = "shares_clients")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_clients: bool,
     /// The load profile, in chronological order. The load is interpolated linearly between points.
+    #[serde(rename = "load")]
     pub load: Vec<LoadPoint>,
     /// The context limit. A session ends before any follow-up whose prompt and response would exceed it.
+    #[serde(rename = "context_tokens_max")]
     pub context_tokens_max: u64,
     /// The maximum pause between turns. Longer pauses are shortened.
+    #[serde(rename = "pause_us_max")]
     pub pause_us_max: u64,
     /// How the clients behave.
+    #[serde(rename = "client")]
     pub client: ClientPlan,
 }
 
 /// The content of sessions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum Sessions {
     /// Sessions drawn from distributions.
+    #[serde(rename = "generated")]
     Generated(Box<Shape>),
     /// Sessions replayed from a trace in order. If the trace runs out, it starts over with fresh content.
+    #[serde(rename = "recorded")]
     Recorded(Trace),
     /// Tiny single requests for swarm testing.
+    #[serde(rename = "short")]
     Short,
 }
 
 /// When sessions start. Within a session, a turn always waits for the previous response.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum Arrivals {
     /// An open loop with Poisson arrivals.
+    #[serde(rename = "rate")]
     Rate {
         /// Sessions per second, above 0.
+        #[serde(rename = "per_s")]
         per_s: f64,
     },
     /// A closed loop, in which each client starts a new session when its previous one ends.
+    #[serde(rename = "clients")]
     Clients {
         /// Number of concurrent sessions.
+        #[serde(rename = "clients")]
         clients: usize,
         /// Total number of sessions, or `None` for no limit.
+        #[serde(rename = "total")]
         total: Option<usize>,
     },
     /// An open loop that follows the trace's timestamps.
+    #[serde(rename = "recorded")]
     Recorded {
         /// Number of simultaneous copies, which share only the first block.
+        #[serde(rename = "copies")]
         copies: u64,
         /// The replay speed relative to the recording.
+        #[serde(rename = "speed")]
         speed: f64,
         /// Whether the trace starts over with fresh content when it ends.
+        #[serde(rename = "repeats")]
         repeats: bool,
     },
 }
@@ -133,8 +154,10 @@ pub enum Arrivals {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LoadPoint {
     /// Milliseconds on the scenario file's timeline.
+    #[serde(rename = "at_ms")]
     pub at_ms: u64,
     /// The multiplier for the session rate or the client count.
+    #[serde(rename = "factor")]
     pub factor: f64,
 }
 
@@ -143,62 +166,71 @@ pub struct LoadPoint {
 #[serde(deny_unknown_fields, default)]
 pub struct ClientPlan {
     /// The requested model.
+    #[serde(rename = "model")]
     pub model: String,
     /// The tenant's ID. If `None`, requests from a trace keep their recorded tenants.
+    #[serde(rename = "key")]
     pub key: Option<u64>,
     /// Lower numbers leave a gateway's queue first.
+    #[serde(rename = "priority")]
     pub priority: i32,
     /// The most urgent priority that the tenant may claim, or `None` for any.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "priority_min", skip_serializing_if = "Option::is_none")]
     pub priority_min: Option<i32>,
     /// The tenant's weight in fair queueing, or `None` for 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "weight", skip_serializing_if = "Option::is_none")]
     pub weight: Option<f64>,
     /// Spreads the sessions over this many named tenants within the key, as a trusted proxy would.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "named_tenants", skip_serializing_if = "Option::is_none")]
     pub named_tenants: Option<std::num::NonZeroUsize>,
     /// The number of the first named tenant. Workloads of one key that differ in it belong to different tenants.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "first_named_tenant", skip_serializing_if = "is_default")]
     pub first_named_tenant: usize,
     /// Restricts requests to the first N gateways. `None` uses all gateways.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "gateways", skip_serializing_if = "Option::is_none")]
     pub gateways: Option<usize>,
     /// Sends all requests to this gateway while it is available.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "only_gateway", skip_serializing_if = "Option::is_none")]
     pub only_gateway: Option<usize>,
     /// The clients' zone, whose gateways they prefer. `None` uses all gateways.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "zone", skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// Whether requests include a session ID.
+    #[serde(rename = "has_session_ids")]
     pub has_session_ids: bool,
     /// The fraction of sessions that stream their responses.
+    #[serde(rename = "streaming")]
     pub streaming: f64,
     /// Whether streaming responses come without token counts.
+    #[serde(rename = "omits_stream_usage")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_stream_usage: bool,
     /// Whether engines skip the prefix cache lookup for these requests.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "bypasses_cache", skip_serializing_if = "std::ops::Not::not")]
     pub bypasses_cache: bool,
     /// Bytes of text per token, or `None` if clients send token IDs.
+    #[serde(rename = "bytes_per_token")]
     pub bytes_per_token: Option<f64>,
     /// How long a client waits for output before abandoning an attempt.
+    #[serde(rename = "timeout_ms")]
     pub timeout_ms: Option<u64>,
     /// What a client does when a turn has failed and no retries are left.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "on_failure", skip_serializing_if = "is_default")]
     pub on_failure: OnFailure,
     /// Maximum number of retries after a timeout or an error.
+    #[serde(rename = "retries")]
     pub retries: u32,
     /// The LoRA adapter of `model` that requests name, or `None` for the base model.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "adapter", skip_serializing_if = "Option::is_none")]
     pub adapter: Option<String>,
     /// What the requests ask for.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "form", skip_serializing_if = "is_default")]
     pub form: RequestForm,
     /// The response length of [`Sessions::Short`], or `None` for a few tokens.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "output_tokens", skip_serializing_if = "Option::is_none")]
     pub output_tokens: Option<NonZeroU32>,
     /// The tenant's rate limits.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "limits", skip_serializing_if = "Option::is_none")]
     pub limits: Option<TenantLimits>,
 }
 
@@ -249,12 +281,13 @@ impl Default for ClientPlan {
 
 /// What a client does with the rest of a task after a turn has failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
     /// Sends the remaining turns anyway, like a load generator.
+    #[serde(rename = "continue")]
     #[default]
     Continue,
     /// Drops the remaining turns, like a real agent.
+    #[serde(rename = "abandon")]
     Abandon,
 }
 

@@ -17,6 +17,7 @@ mod regressions;
 mod removals;
 mod restarts;
 mod routing;
+mod saved_keys;
 mod scenarios;
 mod sizing;
 mod slow;
