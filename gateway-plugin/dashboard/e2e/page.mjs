@@ -2,6 +2,7 @@
 // and the content security policy.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
+import { fileURLToPath } from 'node:url';
 
 import { recorded } from '../tools/fake-snapshots.mjs';
 import { serve } from '../tools/fake.mjs';
@@ -325,6 +326,21 @@ test('recordings can be opened, and errors name the line', async () => {
     await page.dispatchEvent('body', 'drop', { dataTransfer: data });
     await page.waitForFunction(() => /dropped\.jsonl/.test(document.querySelector('.top .label').textContent));
   });
+});
+
+test('recordings from earlier releases play', async () => {
+  for (const [release, incident] of [
+    ['a3c09970', /clock/],
+    ['0.1.0', /w2/],
+  ]) {
+    await on({}, {}, async (page) => {
+      const file = new URL(`../../e2e/tests/released/${release}/recording.jsonl`, import.meta.url);
+      await page.setInputFiles('#open-file', fileURLToPath(file));
+      await page.waitForSelector('#app[data-connection="playback"]');
+      await page.keyboard.press('End');
+      await page.locator('.incident', { hasText: incident }).first().waitFor();
+    });
+  }
 });
 
 test('colours follow the system, and can be chosen', async () => {

@@ -15,8 +15,10 @@ import {
   text,
   safeInteger,
   boolean,
+  isObject,
   type Check,
 } from './check';
+import { VERSION_MIN, upgrade } from './upgrade';
 
 export type * from './snapshot.generated';
 
@@ -220,7 +222,7 @@ const INFO = fields({ mode: text, label: text, package_version: text });
 
 const NOT_JSON = 'not JSON';
 
-/** Parses and validates a snapshot. Returns an error message if it is invalid. */
+/** Parses and validates a snapshot of any supported version. Returns an error message if it is invalid. */
 export function parseSnapshot(line: string): MeshSnapshot | string {
   let value: unknown;
   try {
@@ -228,16 +230,20 @@ export function parseSnapshot(line: string): MeshSnapshot | string {
   } catch {
     return NOT_JSON;
   }
-  if (typeof value !== 'object' || value === null) return 'not an object';
+  if (!isObject(value)) return 'not an object';
 
-  const snapshot = value as Partial<MeshSnapshot>;
-  if (snapshot.schema !== SCHEMA) return `not a mesh snapshot (schema ${String(snapshot.schema)})`;
-  if (snapshot.version !== VERSION)
-    return `snapshot version ${String(snapshot.version)}; this page supports ${VERSION}`;
+  const { schema, version } = value;
+  if (schema !== SCHEMA) return `not a mesh snapshot (schema ${String(schema)})`;
+  if (typeof version !== 'number') return 'the snapshot has no version';
+  if (version > VERSION)
+    return `snapshot version ${version} is from a later release, and this one reads up to version ${VERSION}; upgrade Covey`;
+  if (version < VERSION_MIN)
+    return `snapshot version ${version} is too old, because Covey reads version ${VERSION_MIN} and later`;
+  upgrade(value);
 
   // The error starts with a path such as `.gateways[0]`, whose leading dot is dropped.
   const error = SNAPSHOT(value);
-  return error === null ? (value as MeshSnapshot) : `invalid mesh snapshot: ${error.slice(1)}`;
+  return error === null ? (value as unknown as MeshSnapshot) : `invalid mesh snapshot: ${error.slice(1)}`;
 }
 
 /** Parses a recording with one snapshot per line. Returns an error message for the first invalid line. */

@@ -15,7 +15,7 @@
 //! | Which incidents exist, and how do I add one? | `incident_kind` |
 //! | When is a problem an incident? | `findings`, then `tracker` |
 //! | Are requests served, and has the mesh converged? | `assessor`, `convergence`, `verdict` |
-//! | What is stored? | [`archive`], [`trace`] |
+//! | What is stored? | [`archive`], [`recording`], [`trace`] |
 
 pub mod archive;
 mod assessor;
@@ -41,8 +41,11 @@ mod models;
 mod network;
 pub mod own;
 mod readiness;
+pub mod recording;
 #[cfg(test)]
 mod reference;
+#[cfg(test)]
+mod released;
 mod reports;
 mod results;
 mod scaling_hold;

@@ -80,7 +80,7 @@ fn union(variants: &[impl Serialize]) -> String {
 }
 
 /// Returns the contents of the generated file.
-fn typescript() -> String {
+pub(crate) fn typescript() -> String {
     use FeedHealth::{Bootstrapping, Exact, Gap, Stale};
 
     // `JSON.parse` returns 64-bit integers as numbers, not as bigints.

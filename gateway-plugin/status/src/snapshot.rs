@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 
-/// A replica's size counters.
 use covey_mesh::status::{LAST_SEEN_MS_MAX, Phase};
 use covey_mesh::subscriber::FeedHealth;
 use serde::{Deserialize, Serialize};
@@ -27,6 +26,7 @@ use crate::zones::ZoneView;
 /// The schema name that every snapshot carries.
 pub const SCHEMA: &str = "covey-mesh-snapshot";
 /// The schema version. Increase it when a field is renamed, removed or changes meaning, but not when one is added.
+/// [`crate::recording`] must then convert the previous version. An added field needs a default.
 pub const VERSION: u32 = 7;
 /// Maximum number of workers listed in a snapshot.
 pub const WORKERS_MAX: usize = 64;

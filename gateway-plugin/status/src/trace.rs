@@ -6,7 +6,8 @@
 use covey_mesh::inspection::Hex64;
 use serde::{Deserialize, Serialize};
 
-/// The format version. Increase it whenever an older reader would misinterpret a new file.
+/// The format version. Increase it whenever an older reader would misinterpret a new file. The simulator must
+/// go on reading every earlier version.
 pub const VERSION: u32 = 1;
 
 /// The status recorded when the client disconnected, following nginx's convention.

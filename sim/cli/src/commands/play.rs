@@ -11,7 +11,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use covey_dashboard::{History, Info, is_built, router};
-use covey_status::{MeshSnapshot, SCHEMA, VERSION};
+use covey_status::MeshSnapshot;
+use covey_status::recording::{InvalidLine, Line};
 use covey_worker::http::shutdown_signal;
 use tokio::net::TcpListener;
 
@@ -78,13 +79,19 @@ impl Recording {
 
     /// Appends a snapshot, and returns whether there is space for more.
     pub(super) fn add(&mut self, snapshot: MeshSnapshot) -> bool {
-        serde_json::to_writer(&mut self.json_lines, &snapshot)
+        self.add_line(Line {
+            merged: None,
+            snapshot,
+        });
+        !self.is_full()
+    }
+
+    fn add_line(&mut self, line: Line) {
+        serde_json::to_writer(&mut self.json_lines, &line)
             .expect("the snapshot should be serializable");
         self.json_lines.push(b'\n');
         self.snapshot_count += 1;
-        self.last_snapshot = Some(snapshot);
-
-        !self.is_full()
+        self.last_snapshot = Some(line.snapshot);
     }
 
     const fn is_full(&self) -> bool {
@@ -147,10 +154,11 @@ pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result
         .context("the dashboard server failed")
 }
 
-/// Reads a recording file, and checks that it has at least one snapshot and that all snapshots have a supported format.
+/// Reads a recording file with at least one snapshot, and converts older snapshots to the current version.
 fn load_recording(path: &Path) -> Result<Recording> {
     let name = path.display();
     let text = read_with_size_limit(path)?;
+    let text = text.trim_start_matches('\u{feff}');
     let line_count = text.lines().count();
 
     let label = path.file_name().unwrap_or(path.as_os_str());
@@ -161,22 +169,12 @@ fn load_recording(path: &Path) -> Result<Recording> {
             continue;
         }
 
-        let snapshot: MeshSnapshot = match serde_json::from_str(line) {
-            Ok(snapshot) => snapshot,
+        match Line::parse(line) {
+            Ok(line) => recording.add_line(line),
             // Tolerate a truncated last line, which an interrupted recorder leaves behind.
-            Err(_) if number == line_count && recording.snapshot_count > 0 => break,
-            Err(error) => bail!(
-                "recording {name}, line {number}: not a snapshot of version {VERSION}: {error}"
-            ),
-        };
-        if snapshot.schema != SCHEMA || snapshot.version > VERSION {
-            bail!(
-                "recording {name}, line {number}: found {:?} version {}, but expected {SCHEMA:?} up to {VERSION}",
-                snapshot.schema,
-                snapshot.version
-            );
+            Err(InvalidLine::NotJson) if number == line_count && recording.snapshot_count > 0 => {}
+            Err(error) => bail!("recording {name}, line {number}: {error}"),
         }
-        recording.add(snapshot);
     }
 
     if recording.snapshot_count == 0 {
