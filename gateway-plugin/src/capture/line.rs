@@ -9,6 +9,7 @@
 //! | HTTP exchange | `path`, `status`, and the `request` and `response` bodies |
 //! | cache reset | `"op": "reset"` |
 //! | engine settings | `"op": "config"`, and `groups` with the `chunk` size for chunked local attention |
+//! | format version | `covey_capture_version`; a capture without such a line has version 1 |
 //!
 //! `t` or `t0` is the time in seconds at which a batch arrived or a request was sent.
 
@@ -18,6 +19,10 @@ use covey_events::subscriber::Batch;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
+
+/// The format version that this release writes. Raise it if an older reader would misinterpret a new file, and then
+/// state it in the first line. Every earlier version must stay readable.
+const VERSION: u32 = 1;
 
 /// Why a line in a capture file was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +46,11 @@ pub enum InvalidLine {
     /// A request in a separate file has no timestamp, so it cannot be ordered relative to the events.
     #[error("the request has no time; add `t`, the Unix time in seconds at which it was sent")]
     NoTime,
+    /// A later release wrote the file. The caller must not read the other lines either.
+    #[error(
+        "capture version {0} is from a later release, and this one reads up to version {VERSION}; upgrade Covey"
+    )]
+    LaterVersion(u32),
 }
 
 /// A prompt, and how many of its tokens the engine reported as cached.
@@ -73,6 +83,7 @@ pub(super) struct Line {
 /// The union of the fields of all line types.
 #[derive(Deserialize)]
 struct Fields<'a> {
+    covey_capture_version: Option<u32>,
     op: Option<String>,
     #[serde(alias = "t0")]
     t: Option<f64>,
@@ -104,6 +115,8 @@ struct Group {
 
 /// Parses one line. Returns `None` for lines that can be ignored.
 pub(super) fn parse(text: &[u8]) -> Result<Option<Line>, InvalidLine> {
+    // Some Windows editors start a file with a byte order mark.
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     if text.trim_ascii().is_empty() {
         return Ok(None);
     }
@@ -124,6 +137,11 @@ pub(super) fn parse(text: &[u8]) -> Result<Option<Line>, InvalidLine> {
 impl Fields<'_> {
     /// Determines the line's type from the fields that are present, and converts it.
     fn entry(self) -> Result<Option<Captured>, InvalidLine> {
+        match self.covey_capture_version {
+            Some(version) if version > VERSION => return Err(InvalidLine::LaterVersion(version)),
+            Some(_) => return Ok(None),
+            None => {}
+        }
         if self.payload_hex.is_some() || self.frames_hex.is_some() {
             return self.batch();
         }

@@ -50,7 +50,8 @@ impl Capture {
     /// timestamp inherits that of the previous line.
     ///
     /// # Errors
-    /// Returns [`InvalidLine`] and leaves the capture unchanged, so the caller can continue with the next line.
+    /// Returns [`InvalidLine`] and leaves the capture unchanged, so the caller can continue with the next line,
+    /// except after [`InvalidLine::LaterVersion`].
     pub fn push(&mut self, part: Part, number: usize, text: &[u8]) -> Result<(), InvalidLine> {
         let Some(Line { time, entry }) = line::parse(text)? else {
             return Ok(());

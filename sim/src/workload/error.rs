@@ -87,9 +87,11 @@ pub(super) enum TraceProblem {
     #[error("all prompts are empty")]
     NoPrompts,
     #[error(
-        "the file uses format version {found}, but this program reads version {VERSION}; use covey-sim from the same release as the gateways"
+        "format version {found} is from a later release, and this one reads up to version {VERSION}; upgrade Covey"
     )]
-    UnsupportedVersion { found: u32 },
+    LaterVersion { found: u32 },
+    #[error("the `covey_trace` header has no `version`")]
+    NoVersion,
     #[error(
         "a second recording starts here, with incompatible hashes; record all gateways with one `covey trace`"
     )]

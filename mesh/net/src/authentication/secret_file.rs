@@ -9,6 +9,9 @@
 //! The file can instead hold a *bare secret*, such as the output of `openssl rand -hex 32`, from which the hash key is
 //! derived. A bare secret has no spaces, quotes or `#`, so a damaged file of the first kind is never mistaken for one.
 //!
+//! A file without a `version` entry has format version 1. Only a later format states its version, so that gateways of
+//! different releases can share a file for as long as possible.
+//!
 //! No error quotes the file's contents. There is no key stretching, so short secrets are rejected.
 
 use std::fmt::{self, Write as _};
@@ -30,6 +33,9 @@ use crate::platform::clock::fill_random;
 
 /// The maximum size of a secret file. Anything larger is probably the wrong file.
 const FILE_BYTES_MAX: usize = 4_096;
+
+/// The format version that this release writes.
+const VERSION: u32 = 1;
 
 const HEADER: &str = "\
 # Every gateway of this Covey mesh needs a copy of this file. Keep it private.
@@ -66,6 +72,11 @@ impl SecretFile {
     /// Returns a [`SecretError`] whose message explains how to fix the file.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
         let bytes = read_private(path)?;
+        if let Some(version) = later_version(&bytes) {
+            let path = path.to_owned();
+            return Err(SecretError::LaterVersion { path, version });
+        }
+
         Self::parse(&bytes).map_err(|problem| SecretError::Invalid {
             path: path.to_owned(),
             problem,
@@ -259,6 +270,17 @@ pub enum SecretError {
         /// The file's permission bits.
         mode: u32,
     },
+    /// A later release wrote the file. It is intact, and must not be replaced with that of a new mesh.
+    #[error(
+        "secret file {path} has format version {version} from a later release, and this one reads up to version \
+         {VERSION}; upgrade Covey, or restore the file that this release used"
+    )]
+    LaterVersion {
+        /// The file.
+        path: PathBuf,
+        /// The version that the file states.
+        version: u32,
+    },
     /// The contents are damaged, or this is the wrong file.
     #[error("secret file {path} is invalid: {problem}; {REMEDY}")]
     Invalid {
@@ -302,10 +324,23 @@ pub enum InvalidContents {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entries {
+    #[serde(rename = "version")]
+    _version: Option<u32>,
     secret: Option<String>,
     next_secret: Option<String>,
     previous_secret: Option<String>,
     hash_key: Option<String>,
+}
+
+/// Returns the file's format version if this release cannot read it. The other entries may be unknown in that case.
+fn later_version(bytes: &[u8]) -> Option<u32> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: u32,
+    }
+
+    let Versioned { version } = toml::from_slice(bytes).ok()?;
+    (version > VERSION).then_some(version)
 }
 
 /// Reads at most one byte more than [`FILE_BYTES_MAX`] from a file that other users cannot access.

@@ -1,6 +1,7 @@
 //! The `[advanced]` table, which sets [`Plan`] fields directly. This lets any plan be saved as a scenario file.
 //!
-//! Both directions go through the plan's JSON representation.
+//! Both directions go through the plan's JSON representation, whose keys are independent of the Rust names. To rename
+//! or remove a key, raise the [format version](super::version), and convert older files there.
 
 use std::fmt::Write as _;
 

@@ -17,6 +17,7 @@ use super::targets::FleetSize;
 use super::workloads::{Context, parse_workloads};
 use super::{
     EngineProfile, Overrides, START_MS, Scenario, advanced, autoscaler, decode, groups, network,
+    version,
 };
 use crate::compare::Method;
 use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup, Zone};
@@ -57,9 +58,10 @@ impl Description {
     /// # Errors
     /// Fails if a trace cannot be read, or a key is invalid.
     pub fn parse(text: &str, path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
-        let (document, origin) = Origin::load(text, path, overrides.settings)?;
+        let (mut document, origin) = Origin::load(text, path, overrides.settings)?;
         let locate = |error| origin.locate(error);
 
+        version::upgrade(&mut document).map_err(locate)?;
         decode::check_values(&document).map_err(locate)?;
         let states_gateways = document.get("gateways").is_some();
         let states_methods = document.get("compare").is_some();

@@ -85,7 +85,7 @@ pub(super) struct Keys {
     // This is one checked run that measures only the mesh. The gateways generate 1,200 cache updates per minute, and
     // all times count from when they start.
     pub(super) protocol_test: bool,
-    /// Sets any field of the simulator's [`Plan`](../../sim/src/scenario/mod.rs) directly, for developers.
+    /// Sets any detail of a run, for developers. [Saved scenarios](#saved-scenarios) consist of this table.
     // `events` accepts any `Fault`. Times in this table count from when the gateways start, 10 s before the first
     // request.
     pub(super) advanced: Map<String, Value>,

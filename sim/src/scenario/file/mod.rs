@@ -28,6 +28,7 @@ mod schedule;
 mod setting;
 mod targets;
 mod tasks;
+mod version;
 mod workloads;
 
 use std::ops::Range;

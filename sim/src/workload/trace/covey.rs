@@ -48,8 +48,11 @@ pub(super) fn read(
         match line {
             Line::CoveyTrace(header) => {
                 let found = header.version;
-                if found != VERSION {
-                    return Err(file.line_error(TraceProblem::UnsupportedVersion { found }));
+                if found == 0 {
+                    return Err(file.line_error(TraceProblem::NoVersion));
+                }
+                if found > VERSION {
+                    return Err(file.line_error(TraceProblem::LaterVersion { found }));
                 }
                 if has_header {
                     return Err(file.line_error(TraceProblem::SecondRecording));

@@ -123,6 +123,7 @@ fn errors_name_the_line_and_the_cause() {
             &valid.replace("\"version\":1", "\"version\":2"),
             "version 2",
         ),
+        (&valid.replace("\"version\":1,", ""), "has no `version`"),
         (&valid.repeat(2), "line 4: a second recording"),
         (&file([traced(Some(9), 1..2, 2.0, 9)]), "line 2: no earlier"),
         (&file([]), "no successful requests"),

@@ -12,7 +12,9 @@ use std::io::{self, BufRead, BufReader, Read as _};
 use std::num::NonZeroU32;
 use std::path::Path;
 
-use covey::internal::{Capture, Cause, FILE_BYTES_MAX, LINE_BYTES_MAX, LaneReport, Part, Report};
+use covey::internal::{
+    Capture, Cause, FILE_BYTES_MAX, InvalidLine, LINE_BYTES_MAX, LaneReport, Part, Report,
+};
 use covey_mesh::subscriber::FeedHealth;
 use flate2::bufread::MultiGzDecoder;
 use serde::Serialize;
@@ -160,8 +162,8 @@ impl Replayed {
 /// Adds a file's lines to `capture`, and lists the unusable ones in `bad_lines`. `part` says whether this is the event
 /// file or the request file.
 ///
-/// A truncated or oversized file is read as far as possible. Fails only if the file cannot be opened or has too many
-/// bad lines.
+/// A truncated or oversized file is read as far as possible. Fails only if the file cannot be opened, is from a later
+/// release or has too many bad lines.
 fn read(
     path: &Path,
     part: Part,
@@ -191,11 +193,13 @@ fn read(
             Ok(LINE_BYTES_MAX..) => {
                 report_skipped(&format!("the line exceeds {} MiB", LINE_BYTES_MAX >> 20))
             }
-            Ok(_) => {
-                if let Err(error) = capture.push(part, number, line.trim_ascii_end()) {
-                    report_skipped(&error.to_string());
+            Ok(_) => match capture.push(part, number, line.trim_ascii_end()) {
+                Ok(()) => {}
+                Err(error @ InvalidLine::LaterVersion(_)) => {
+                    return Err(ToolError(format!("{name}: {error}")));
                 }
-            }
+                Err(error) => report_skipped(&error.to_string()),
+            },
             Err(error) => {
                 report_skipped(&format!(
                     "the rest of the file: {error}; copy or record it again"
