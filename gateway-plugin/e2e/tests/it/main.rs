@@ -67,6 +67,7 @@ mod ranks;
 mod reference;
 mod refusals;
 mod registry;
+mod released_files;
 mod reload;
 mod rotation;
 mod routing;

@@ -1,5 +1,6 @@
 //! `covey doctor --record` with scripted engines.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
@@ -92,6 +93,23 @@ fn record(file: &Path, flags: &[&str]) -> tokio::task::JoinHandle<(Option<i32>, 
     tokio::task::spawn_blocking(move || doctor(&all.iter().map(String::as_str).collect::<Vec<_>>()))
 }
 
+/// Describes a capture's format: each field with its type and the kind of its line, as in `"batch" seq: number`.
+fn fields(capture: &Path) -> BTreeSet<String> {
+    let mut fields = BTreeSet::new();
+    for line in lines(capture) {
+        for (name, value) in line.as_object().expect("an object") {
+            let kind = match value {
+                Value::Null | Value::Bool(_) | Value::Object(_) => "other",
+                Value::Number(_) => "number",
+                Value::String(_) => "text",
+                Value::Array(_) => "list",
+            };
+            fields.insert(format!("{} {name}: {kind}", line["op"]));
+        }
+    }
+    fields
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
     let mut cache = Cache::new();
@@ -135,6 +153,14 @@ async fn a_recording_has_earlier_and_lost_batches_and_replays_exactly() {
     let report = check_exact(file.to_str().expect("a path"), &[], 24, &[]);
     assert_eq!(report["batches"], cache.lock().batches.len());
     assert!(report["reported_tokens"].as_u64() > Some(5_000), "{report}");
+
+    let released = fields(&crate::released_files::path("0.1.0/capture.jsonl"));
+    let written = fields(&file);
+    assert!(
+        written.is_superset(&released),
+        "this change needs a new capture version: {released:?} became {written:?}"
+    );
+
     let longest = lines(&file)
         .iter()
         .filter_map(|line| line["tokens"].as_array().map(Vec::len))
