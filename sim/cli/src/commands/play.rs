@@ -172,7 +172,11 @@ fn load_recording(path: &Path) -> Result<Recording> {
         match Line::parse(line) {
             Ok(line) => recording.add_line(line),
             // Tolerate a truncated last line, which an interrupted recorder leaves behind.
-            Err(InvalidLine::NotJson) if number == line_count && recording.snapshot_count > 0 => {}
+            Err(InvalidLine::NotJson) if number == line_count && recording.snapshot_count > 0 => {
+                print_stderr(&format!(
+                    "The last line of {name} is incomplete or damaged, and was skipped."
+                ));
+            }
             Err(error) => bail!("recording {name}, line {number}: {error}"),
         }
     }
