@@ -250,34 +250,49 @@ pub(crate) const FEED_ROW_TTL: Duration = Duration::from_secs(3);
 #[serde(default, deny_unknown_fields)]
 pub struct Sizes {
     /// The target size of a repair reply: [`REPLY_BYTES`].
+    #[serde(rename = "reply_bytes")]
     pub reply_bytes: usize,
     /// Bytes of retained ops: [`LOG_BYTES_MAX`].
+    #[serde(rename = "log_bytes")]
     pub log_bytes: usize,
     /// Age of retained ops in milliseconds: [`LOG_AGE_MAX`].
+    #[serde(rename = "log_age_ms")]
     pub log_age_ms: u64,
     /// Evicted blocks in the chain store: [`UNUSED_BLOCKS_MAX`].
+    #[serde(rename = "unused_blocks")]
     pub unused_blocks: u64,
     /// The target frame size: [`FRAME_BYTES_TARGET`].
+    #[serde(rename = "frame_bytes")]
     pub frame_bytes: usize,
     /// Bytes of held ops: [`HELD_BYTES_MAX`].
+    #[serde(rename = "held_bytes")]
     pub held_bytes: usize,
     /// Replica IDs in the vector: [`REPLICA_IDS_MAX`].
+    #[serde(rename = "replica_ids")]
     pub replica_ids: usize,
     /// Tombstones of removed workers: [`covey_crdt::limits::TOMBSTONES_MAX`].
+    #[serde(rename = "tombstones")]
     pub tombstones: usize,
     /// Segments per bucket: [`BUCKET_SEGMENTS`].
+    #[serde(rename = "bucket_segments")]
     pub bucket_segments: usize,
     /// Buckets per holder: [`BUCKETS_MAX`].
+    #[serde(rename = "buckets")]
     pub buckets: usize,
     /// Workers per repair request: [`WINDOW_WORKERS`].
+    #[serde(rename = "window_workers")]
     pub window_workers: usize,
     /// Concurrent repair sessions per donor: [`PERMITS_MAX`].
+    #[serde(rename = "permits")]
     pub permits: usize,
     /// The rate limit for repair replies: [`REPAIR_BYTES_PER_S`].
+    #[serde(rename = "repair_bytes_per_s")]
     pub repair_bytes_per_s: u64,
     /// The interval between routine anti-entropy sessions in milliseconds: [`REPAIR_PERIOD`].
+    #[serde(rename = "periodic_repair_ms")]
     pub periodic_repair_ms: u64,
     /// Linked peers: [`PEERS_MAX`].
+    #[serde(rename = "peers")]
     pub peers: usize,
 }
 

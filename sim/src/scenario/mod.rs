@@ -208,8 +208,12 @@ pub struct SavePlan {
     /// Bitmask of the gateways that lose their disks when they restart.
     #[serde(rename = "lost_disks", default)]
     pub lost_disks: u64,
-    /// A bitmask of the gateways that cannot use their saved replica, and restart with only the operators' commands.
-    #[serde(default)]
+    /// Bitmask of the gateways that cannot use their saved replica, and restart with only the operators' commands.
+    #[serde(
+        rename = "lost_replicas",
+        default,
+        skip_serializing_if = "serving::is_zero"
+    )]
     pub lost_replicas: u64,
 }
 

@@ -85,7 +85,7 @@ pub struct Serving {
     pub router_seed: u64,
 }
 
-const fn is_zero(value: &u64) -> bool {
+pub(super) const fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 

@@ -10,6 +10,7 @@ const PLAN_SOURCES: &[&str] = &[
     "engine/src",
     "../gateway-plugin/router/src/slo.rs",
     "../gateway-plugin/router/src/tuning.rs",
+    "../mesh/src/limits.rs",
 ];
 
 #[test]
