@@ -2,7 +2,7 @@
 # The recipes work with GNU make 3.81 and a POSIX shell, as on macOS.
 
 .DEFAULT_GOAL := help
-.PHONY: help demo dashboard docs reference test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
+.PHONY: help demo dashboard docs reference record-release test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
   benchmark benchmark-admission benchmark-build cpu figures fit-engines suite goodput bench bench-baselines smg dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
@@ -13,7 +13,7 @@ PAGE := gateway-plugin/dashboard
 
 # FEATURES=full adds Kubernetes, OpenTelemetry, the model checker and the developer benchmarks to the tests and lints.
 FEATURES ?=
-slow-tests reference: FEATURES = full
+slow-tests reference record-release: FEATURES = full
 # Always build the whole workspace: `-p` would select different features, and rebuild many dependencies.
 WORKSPACE = --workspace $(if $(FEATURES),--features "$(FEATURES)",--exclude covey-live)
 TEST = cargo test $(WORKSPACE) --no-fail-fast
@@ -80,7 +80,7 @@ slow-tests: cargo
 page-tests: dashboard
 	cd $(PAGE) && npm test --silent
 
-verify: lint ## Also check features, rustdoc, licences and advisories (ADVISORY_DB=FOLDER)
+verify: lint ## Also check features, rustdoc, the API, licences and advisories (ADVISORY_DB=FOLDER)
 	@.ci/verify
 
 reference: cargo ## Regenerate the reference pages for settings, commands, metrics and scenario keys
@@ -90,6 +90,12 @@ figures: release ## Regenerate the simulated tables and charts in the documentat
 	@.ci/install gpu-data -- python3 -B benches/figures --simulator $(SIM) --traces "$(or $(TRACES),traces)" $(ARGS)
 
 ##@ Packages
+
+record-release: cargo ## Record this commit, its documented names and its API as the last release
+	@git diff --quiet HEAD || { echo "Commit your changes first: the record must describe the released commit." >&2; exit 1; }
+	echo "$$(sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml) $$(git rev-parse HEAD)" > .ci/last-release
+	COVEY_RECORD_RELEASE=1 $(TEST) --test it -- released_names::
+	.ci/check api --write
 
 dashboard: $(PAGE)/dist/index.html.gz ## Build the dashboard's page (needs npm)
 

@@ -5,6 +5,8 @@ use std::path::Path;
 
 /// Minimum Jaro-Winkler similarity (0 to 1) for a "did you mean" suggestion.
 const SIMILARITY_MIN: f64 = 0.7;
+/// Keys that earlier versions accepted. Deleting or renaming one without its upgrade step can lose the coverage.
+const REMOVED_KEYS: [&str; 2] = ["accepted_secret_files", "hash_key_file"];
 
 /// The error message for a value that is not a socket address.
 pub(crate) const NO_ADDRESS: &str =
@@ -108,6 +110,12 @@ fn unknown_key(message: &str, is_top_level: impl Fn(&str) -> bool) -> Option<Str
     // The message has the form: unknown field `x`, expected one of `a`, `b`, `c`
     let mut words = message.strip_prefix("unknown field `")?.split('`');
     let unknown = words.next()?;
+    if REMOVED_KEYS.contains(&unknown) {
+        return Some(format!(
+            "the setting `{unknown}` was removed; follow the upgrade steps in CHANGELOG.md"
+        ));
+    }
+
     let known: Vec<&str> = words.skip(1).step_by(2).collect();
 
     let similarity = |key: &str| strsim::jaro_winkler(unknown, key);
