@@ -7,6 +7,7 @@
 //!    has the information, or else in `gateway/src/admin/local_report.rs`. If detection needs reports from several
 //!    gateways, create and describe a `Finding` in the `findings` module, and omit `reported` here.
 //! 3. Add an alert and its test in `gateway-plugin/ops`, and an entry in `gateway-plugin/docs/runbook.md`.
+//! 4. Add a fault to `builder/tests/incidents/alerts/faults.rs`, which shows that the incident can outlast the alert's wait.
 //!
 //! If two incidents share a cause, suppress one of them in `Finding::explains`, and with `unless` in the alert.
 //!

@@ -1,5 +1,6 @@
 //! Incidents, verdicts and results of a constructed mesh of five gateways, second by second.
 
+mod alerts;
 mod clients;
 mod conditions;
 mod history;
@@ -32,6 +33,8 @@ const HOLD: Duration = Duration::from_mins(10);
 struct Rig {
     builder: SnapshotBuilder,
     snapshots: Vec<MeshSnapshot>,
+    /// How many earlier snapshots a long test has discarded.
+    discarded_snapshots: u64,
     stats: [RoutingStats; 5],
     results: [LocalResults; 5],
     /// The queue that every gateway reports, or only those in `queue_zone` if that is set.
@@ -41,6 +44,8 @@ struct Rig {
     /// The round-trip times and lags that the first gateway of a pair measures, unless they are negligible.
     rtts_ms: BTreeMap<(usize, usize), u64>,
     lags_ms: BTreeMap<(usize, usize), u64>,
+    /// The gateway whose replica differs from the others', although it has applied the same ops.
+    diverged: Option<usize>,
     /// The packet loss that the first gateway of a pair measures. Other links have no measurement.
     losses_permille: BTreeMap<(usize, usize), u16>,
     /// Whether the other links also lack a round-trip time, like those outside the sample in a large mesh's reports.
@@ -71,7 +76,13 @@ impl Rig {
     }
 
     fn second(&self) -> u64 {
-        self.snapshots.len() as u64
+        self.discarded_snapshots + self.snapshots.len() as u64
+    }
+
+    /// Frees the memory of the snapshots so far.
+    fn discard_snapshots(&mut self) {
+        self.discarded_snapshots = self.second();
+        self.snapshots.clear();
     }
 
     /// Cuts every link between two sets of gateways.
@@ -108,6 +119,9 @@ impl Rig {
         if let Some(lag_ms) = self.lags_ms.get(&(me, other)) {
             peer.lag_ms = Some(*lag_ms);
             peer.vector = Some("ahead".to_owned());
+            peer.digest = Some("other".to_owned());
+        }
+        if self.diverged == Some(other) {
             peer.digest = Some("other".to_owned());
         }
         peer
