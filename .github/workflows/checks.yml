@@ -43,6 +43,24 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The last release is taken from the history.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
       - uses: Swatinem/rust-cache@v2
       - run: make verify
+
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+      - uses: actions/cache@v4
+        with:
+          path: target/last-release
+          key: last-release-${{ hashFiles('.ci/last-release') }}
+      - run: make check-upgrade

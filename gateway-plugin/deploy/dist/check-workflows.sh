@@ -4,7 +4,7 @@
 source "$(dirname "$0")/common.sh"
 
 actionlint .github/workflows/*.yml
-shellcheck --external-sources "$here"/*.sh .ci/{advisories,check,coverage,format,install,run,verify}
+shellcheck --external-sources "$here"/*.sh .ci/{advisories,build-last-release,check,coverage,format,install,run,verify}
 
 grep -ohE '\bmake( [a-z][a-z-]*)+' .github/workflows/*.yml | tr ' ' '\n' | grep -vx make | sort -u | while read -r goal; do
   grep -q "^$goal:" Makefile || grep -q "^${goal//-/_}()" .ci/check ||

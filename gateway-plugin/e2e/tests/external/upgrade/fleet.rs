@@ -1,209 +1,177 @@
-//! [`Fleet`]: three gateway processes in front of engine models, with constant load and a monitor of their verdicts.
+//! [`Fleet`]: gateway processes of any release in front of engine models, under constant [`Traffic`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
-use covey_simulator::workload::Message;
-use covey_testbed::client::{Chat, Client, Reply};
 use covey_testbed::launch::Settings;
-use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
+use super::traffic::{KEYS, Traffic};
 use crate::kit::*;
 
-pub(crate) const GATEWAYS: usize = 3;
-const WORKERS: usize = 6;
-const USERS: usize = 6;
-pub(crate) const ANSWER: &str = "This answer is long enough for a stream of several events.";
+/// The mesh secret at the start. The hash key is derived from it.
+pub(crate) const SECRET: &str = "the-old-secret-which-has-at-least-32-bytes";
+/// The workers in the configuration file.
+const LISTED_WORKERS: usize = 6;
+/// Further engines, for `covey workers add`.
+const SPARE_WORKERS: usize = 2;
 
-/// What the load and the monitor have seen.
-#[derive(Debug, Default)]
-pub(crate) struct Seen {
-    pub(crate) requests: usize,
-    pub(crate) failures: Vec<String>,
-    pub(crate) readings: usize,
-    pub(crate) verdicts: BTreeSet<String>,
-    pub(crate) incidents: BTreeSet<String>,
-    /// Kinds of mesh events that show frames that could not be read.
-    pub(crate) unread_frames: BTreeSet<String>,
-}
-
-/// The part of a fleet that its tasks use.
-pub(crate) struct Shared {
-    ports: Vec<Api>,
-    pub(crate) seen: Mutex<Seen>,
-    /// Whether the load balancer sends requests to a gateway.
-    is_in_service: [AtomicBool; GATEWAYS],
-    turn: AtomicUsize,
-    client: Client,
-}
-
-impl Shared {
-    /// Sends a chat to the next gateway that is in service.
-    pub(crate) async fn chat(&self, messages: &[Message]) -> Option<Reply> {
-        let turns = std::iter::repeat_with(|| self.turn.fetch_add(1, Ordering::Relaxed) % GATEWAYS);
-        let mut usable = turns.filter(|nth| self.is_in_service[*nth].load(Ordering::SeqCst));
-        let url = self.ports[usable.next()?].url("");
-        let (model, answer) = ("demo", ANSWER);
-        let reply = self
-            .client
-            .chat(
-                &url,
-                Chat {
-                    model,
-                    messages,
-                    expected_response: answer,
-                },
-            )
-            .await;
-        let mut seen = self.seen.lock();
-        seen.requests += 1;
-        reply
-            .map_err(|failure| seen.failures.push(format!("{url}: {failure}")))
-            .ok()
-    }
-
-    /// Returns the page `/mesh` of a gateway; `null` if it does not respond.
-    pub(crate) async fn mesh(&self, nth: usize) -> Value {
-        let url = self.ports[nth].admin_url("/mesh");
-        let page = self.client.get_text(&url, TIMEOUT).await;
-        page.map_or(Value::Null, |page| serde_json::from_str(&page).unwrap())
-    }
-
-    async fn user(self: Arc<Self>, user: usize) {
-        for number in 0_u64.. {
-            let content = format!("User {user} asks question {number}. ").repeat(20);
-            self.chat(&[Message {
-                role: "user",
-                content,
-            }])
-            .await;
-            sleep(Duration::from_millis(100)).await;
-        }
-    }
-
-    async fn monitor(self: Arc<Self>) {
-        for nth in (0..GATEWAYS).cycle() {
-            sleep(Duration::from_millis(50)).await;
-            let page = self.mesh(nth).await;
-            let Some(verdict) = page["verdict"].as_str() else {
-                continue;
-            };
-            let mut seen = self.seen.lock();
-            seen.readings += 1;
-            seen.verdicts.insert(verdict.to_owned());
-            let incidents = page["incidents"].as_array().unwrap().iter();
-            seen.incidents
-                .extend(incidents.map(|it| it["kind"].as_str().unwrap().to_owned()));
-            let events = page["mesh_events"].as_object().unwrap().keys();
-            let is_unread = |kind: &&String| kind.contains("malformed") || *kind == "newer_version";
-            seen.unread_frames.extend(events.filter(is_unread).cloned());
-        }
-    }
+/// How the gateways of a fleet are deployed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Topology {
+    Standalone,
+    Mesh { gateways: usize },
 }
 
 /// The processes of a test. Each gateway has its own directory, as if it had its own machine.
 pub(crate) struct Fleet {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) traffic: Arc<Traffic>,
     pub(crate) gateways: Vec<Process>,
+    /// The workers that an operator has drained, and those that an operator has added.
+    pub(crate) drained: BTreeSet<String>,
+    pub(crate) added: BTreeSet<String>,
     tasks: JoinSet<()>,
-    _workers: Vec<Served>,
-    /// One more than [`GATEWAYS`], for a gateway that is refused.
-    settings: Vec<Settings>,
-    /// The directory with each gateway's secret file.
-    files: Vec<tempfile::TempDir>,
+    engines: Vec<Served>,
+    mesh: Mesh,
+    /// The settings that all gateways share.
+    settings: Settings,
+    /// Has a secret file for each gateway.
+    secrets: tempfile::TempDir,
+    _keys: [Secret; KEYS.len()],
 }
 
 impl Fleet {
-    /// Starts gateways with a hash key that is derived from their secret, and then the load.
-    pub(crate) async fn start(secret: &str) -> Self {
+    /// Starts gateways that run `program` with the `extra` settings, and then the traffic.
+    pub(crate) async fn start(program: &Path, topology: Topology, extra: &[&str]) -> Self {
         let speed = "--decode-step-ms=5\n--prefill-tokens-per-s=200000\n--cache-tokens=4000000";
-        let (workers, mesh) = (
-            Served::fleet(WORKERS, |_| speed.into()).await,
-            Mesh::new().unwrap(),
-        );
-        let members: Vec<_> = (0..=GATEWAYS)
-            .map(|nth| mesh.add_member(&format!("g{nth}")))
-            .collect();
-        let seeds = Mesh::seeds(&mesh.addresses()[..GATEWAYS]);
-        let (mut settings, mut files, mut gateways) = (Vec::new(), Vec::new(), Vec::new());
-        for member in members {
-            let dir = tempfile::tempdir().unwrap();
-            let file = dir.path().join("mesh.secret");
-            write_private(&file, secret).unwrap();
-            let own = format!("limits.drain_delay = '1s'\nmesh.secret_file = {file:?}");
-            settings.push(Served::settings("gateway", &workers).with(&[&member, &seeds, &own]));
-            files.push(dir);
+        let engines = Served::fleet(LISTED_WORKERS + SPARE_WORKERS, |_| speed.into()).await;
+
+        let keys = KEYS.map(|(byte, _)| secret_of(byte));
+        let mut entries = Vec::new();
+        for ((name, isolate), Secret { path, .. }) in KEYS.iter().zip(&keys) {
+            let name = char::from(*name);
+            entries.push(format!(
+                "{{ name = '{name}', file = {path:?}, isolate = {isolate} }}"
+            ));
         }
-        for (nth, own) in settings[..GATEWAYS].iter().enumerate() {
-            gateways.push(Process::launch(covey(&[]), own).await);
-            gateways[nth].started().await;
-        }
-        let shared = Arc::new(Shared {
-            ports: gateways.iter().map(|it| Api::clone(it)).collect(),
-            seen: Mutex::default(),
-            is_in_service: std::array::from_fn(|_| AtomicBool::new(true)),
-            turn: AtomicUsize::new(0),
-            client: Client::new().unwrap(),
-        });
+        let settings = Served::settings("gateway", &engines[..LISTED_WORKERS]).with(&[
+            &format!("keys = [{}]", entries.join(", ")),
+            "limits.drain_delay = '1s'",
+            "engines.allowed_networks = ['127.0.0.0/8']",
+        ]);
+
         let mut fleet = Self {
-            shared,
-            gateways,
+            traffic: Traffic::new(Vec::new()),
+            gateways: Vec::new(),
+            drained: BTreeSet::new(),
+            added: BTreeSet::new(),
             tasks: JoinSet::new(),
-            _workers: workers,
-            settings,
-            files,
+            engines,
+            mesh: Mesh::new().unwrap(),
+            settings: settings.with(extra),
+            secrets: tempfile::tempdir().unwrap(),
+            _keys: keys,
         };
-        fleet.until_groups("versions", &[GATEWAYS]).await;
-        for user in 0..USERS {
-            fleet.tasks.spawn(Arc::clone(&fleet.shared).user(user));
+        for settings in fleet.deploy(topology) {
+            let gateway = Process::launch(command(program), &settings).await;
+            gateway.started().await;
+            fleet.gateways.push(gateway);
         }
-        fleet.tasks.spawn(Arc::clone(&fleet.shared).monitor());
         fleet
+            .until_groups("versions", &[fleet.gateways.len()])
+            .await;
+
+        fleet.traffic = Traffic::new(fleet.gateways.iter().map(|it| Api::clone(it)).collect());
+        fleet.tasks = fleet.traffic.start();
+        fleet
+    }
+
+    /// Returns the settings of new gateways. In a mesh, all gateways so far are seeds.
+    fn deploy(&self, topology: Topology) -> Vec<Settings> {
+        let Topology::Mesh { gateways } = topology else {
+            return vec![self.settings.clone()];
+        };
+
+        let mut members = Vec::new();
+        for nth in self.gateways.len()..self.gateways.len() + gateways {
+            self.write_secret_file(nth, SECRET);
+            let member = self.mesh.add_member(&format!("g{nth}"));
+            let file = self.secrets.path().join(nth.to_string());
+            let own_secret = format!("mesh.secret_file = {file:?}");
+            members.push(self.settings.clone().with(&[&member, &own_secret]));
+        }
+
+        let seeds = Mesh::seeds(&self.mesh.addresses());
+        members
+            .into_iter()
+            .map(|member| member.with(&[&seeds]))
+            .collect()
+    }
+
+    /// Starts a further member of the mesh, which has the original [`SECRET`] and gets no traffic.
+    pub(crate) async fn start_outsider(&self, program: &Path) -> Process {
+        let settings = self.deploy(Topology::Mesh { gateways: 1 }).remove(0);
+        Process::launch(command(program), &settings).await
     }
 
     /// Replaces the secret file of a gateway in one step.
     pub(crate) fn write_secret_file(&self, nth: usize, text: &str) {
-        write_private(&self.files[nth].path().join("mesh.secret"), text).unwrap();
+        write_private(&self.secrets.path().join(nth.to_string()), text).unwrap();
     }
 
-    pub(crate) fn log(&self, nth: usize) -> String {
-        self.gateways[nth].child.log()
-    }
-
-    /// Starts a further gateway, which gets no load.
-    pub(crate) async fn add(&mut self, program: Command) {
-        self.gateways
-            .push(Process::launch(program, &self.settings[GATEWAYS]).await);
-    }
-
-    /// Stops a gateway with SIGTERM while it has requests, and starts `program` in its place. The new process has no
-    /// state.
+    /// Stops a gateway with SIGTERM while it has requests, and starts `program` in its place.
     pub(crate) async fn replace(&mut self, nth: usize, program: &Path) {
-        self.shared.is_in_service[nth].store(false, Ordering::SeqCst);
+        self.traffic.set_in_service(nth, false);
         let gateway = &mut self.gateways[nth];
         gateway.signal(Signal::TERM);
         assert_eq!(gateway.child.exit_code().await.unwrap(), Some(0));
-        gateway.child.replace(Command::new(program)).unwrap();
+
+        gateway.child.replace(command(program)).unwrap();
         gateway.listening().await;
-        gateway.started().await;
-        self.shared.is_in_service[nth].store(true, Ordering::SeqCst);
+        gateway
+            .until_page("/readyz", |page| page.starts_with("ready"))
+            .await;
+        self.traffic.set_in_service(nth, true);
     }
 
-    /// Waits until the page `/mesh` of a gateway meets a condition, and returns it.
-    pub(crate) async fn until(
-        &self,
-        nth: usize,
-        what: &str,
-        holds: impl Fn(&Value) -> bool,
-    ) -> Value {
-        until_read(what, async || self.gateways[nth].json("/mesh").await, holds).await
+    /// Drains one more worker and adds another, with the commands of `program`. Waits until all gateways show both.
+    pub(crate) async fn drain_and_add(&mut self, program: &Path) {
+        let drained = format!("w{}", self.drained.len());
+        let spare = LISTED_WORKERS + self.added.len();
+        let addition = format!("w{spare}={}", self.engines[spare].engine.url());
+
+        let admin = &self.gateways[0].admin;
+        run(
+            program,
+            &["workers", "drain", &drained, "--wait", "--admin", admin],
+        );
+        run(program, &["workers", "add", &addition, "--admin", admin]);
+        self.drained.insert(drained);
+        self.added.insert(format!("w{spare}"));
+
+        self.until_commands_are_shown().await;
+    }
+
+    /// Waits until every gateway shows exactly the operator's drains, and shows the added workers as up.
+    pub(crate) async fn until_commands_are_shown(&self) {
+        for gateway in &self.gateways {
+            let read = async || {
+                let page = gateway.json("/mesh").await;
+                (
+                    workers_that_are(&page, "drained"),
+                    workers_that_are(&page, "up"),
+                )
+            };
+            until_read(
+                "the drained workers, and those that are up",
+                read,
+                |(drained, up)| *drained == self.drained && up.is_superset(&self.added),
+            )
+            .await;
+        }
     }
 
     /// Waits until all gateways have converged, and show groups of these sizes, in ascending order, for `versions` or
@@ -220,9 +188,32 @@ impl Fleet {
             found.sort_unstable();
             found == sizes && !groups.contains_key("unknown") && page["verdict"] == "converged"
         };
-        for nth in 0..GATEWAYS {
-            self.until(nth, &format!("{subject} in groups of {sizes:?}"), holds)
-                .await;
+
+        let what = format!("{subject} in groups of {sizes:?}");
+        for gateway in &self.gateways {
+            until_read(&what, async || gateway.json("/mesh").await, holds).await;
         }
     }
+}
+
+/// Returns the IDs of the workers for which the page `/mesh` sets a flag.
+fn workers_that_are(page: &Value, flag: &str) -> BTreeSet<String> {
+    let workers = page["workers"].as_array().into_iter().flatten();
+    workers
+        .filter(|worker| worker[flag] == true)
+        .map(|worker| worker["id"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear();
+    command
+}
+
+/// Runs a command of `program`, which must succeed, and returns its output.
+pub(crate) fn run(program: &Path, arguments: &[&str]) -> String {
+    let (code, text, error) = output_of(command(program).args(arguments));
+    assert_eq!(code, Some(0), "{arguments:?}: {text}{error}");
+    text
 }
