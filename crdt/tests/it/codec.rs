@@ -422,8 +422,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// After the first release, a change of the layout needs a new version with its own file. Until the first release,
-/// `COVEY_WRITE_GOLDEN=1` writes it again.
+/// Released gateways exchange and store these bytes, so nothing regenerates the file. Another layout needs a new wire
+/// version, a new format of the state file, and a golden file of its own.
 #[test]
 fn the_layout_equals_the_golden_bytes() {
     let file = include_str!("../golden/wire-1.txt");
@@ -441,18 +441,7 @@ fn the_layout_equals_the_golden_bytes() {
     built.push(("chunks".to_owned(), encode_chunks(&golden_chunks())));
     built.extend(golden_repair());
     built.extend(crate::feeds::golden());
-    if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
-        let lines: String = built
-            .iter()
-            .map(|(name, bytes)| format!("{name} {}\n", hex(bytes)))
-            .collect();
-        std::fs::write(
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/wire-1.txt"),
-            lines,
-        )
-        .expect("written");
-        return;
-    }
+
     assert_eq!(golden.len(), built.len());
     for (name, bytes) in &built {
         let kept = golden.get(name.as_str()).copied().unwrap_or("");

@@ -39,6 +39,7 @@ mod placements;
 mod policy;
 mod pools;
 mod probed;
+pub(crate) mod register_formats;
 mod restarts;
 mod rig;
 mod routing_mode;

@@ -1,8 +1,7 @@
 //! The layout of every kind of frame, fixed by bytes that a test never writes, and damaged frames.
 
+mod fields;
 mod versions;
-
-use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
@@ -21,7 +20,22 @@ use crate::subscriber::{FeedHealth, FeedReport, Role};
 use crate::time::MonoTime;
 use covey_crdt::timestamp::WallMs;
 
-const GOLDEN: &str = include_str!("../../tests/golden/frames-6.txt");
+/// Returns a golden file of a wire version. A missing file counts as empty.
+fn golden(name: &str, version: u16) -> String {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
+    std::fs::read_to_string(format!("{dir}/{name}-{version}.txt")).unwrap_or_default()
+}
+
+/// Compares `actual` with a golden file of this build's wire version. Nothing regenerates these files, because gateways
+/// that state the same version must mean the same format.
+#[track_caller]
+fn assert_golden(name: &str, actual: &str) {
+    assert!(
+        golden(name, WIRE_VERSION) == actual,
+        "the format differs from tests/golden/{name}-{WIRE_VERSION}.txt. If that version is released, undo the change or \
+         raise WIRE_VERSION. The file of an unreleased version needs these lines:\n{actual}"
+    );
+}
 
 fn buf(bytes: &[u8]) -> ByteBuf {
     ByteBuf::from(bytes.to_vec())
@@ -300,35 +314,17 @@ fn unhex(text: &str) -> Vec<u8> {
         .collect()
 }
 
+/// Checks the frames that this build writes against the file of its wire version.
 #[test]
-fn the_layout_of_wire_version_6_does_not_change() {
-    assert_eq!(WIRE_VERSION, 6, "a new version gets a new file");
-    let golden: BTreeMap<&str, &str> = GOLDEN
-        .lines()
-        .filter_map(|line| line.split_once(' '))
+fn the_layout_of_a_wire_version_does_not_change() {
+    let written: String = messages()
+        .iter()
+        .map(|(kind, message)| format!("{kind} {}\n", hex(&message.encode())))
         .collect();
-    let messages = messages();
-    // The layout can still change until version 6 is released: COVEY_WRITE_GOLDEN=1 writes the file.
-    if std::env::var_os("COVEY_WRITE_GOLDEN").is_some() {
-        let lines: String = messages
-            .iter()
-            .map(|(kind, message)| format!("{kind} {}\n", hex(&message.encode())))
-            .collect();
-        std::fs::write(
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames-6.txt"),
-            lines,
-        )
-        .expect("written");
-        return;
-    }
-    assert_eq!(golden.len(), messages.len());
-    for (kind, message) in messages {
-        assert_eq!(
-            golden.get(kind).copied(),
-            Some(hex(&message.encode()).as_str()),
-            "{kind}"
-        );
-        assert_eq!(Message::decode(&unhex(golden[kind])), Ok(message), "{kind}");
+    assert_golden("frames", &written);
+
+    for (kind, message) in messages() {
+        assert_eq!(Message::decode(&message.encode()), Ok(message), "{kind}");
     }
 }
 

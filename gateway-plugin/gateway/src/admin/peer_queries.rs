@@ -130,3 +130,40 @@ pub(crate) async fn fetch_handovers(gateway: Arc<Gateway>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn queries_have_the_released_format() {
+        let id = || "a".to_owned();
+        for (query, released) in [
+            (PeerQuery::Request(id()), json!({"Request": "a"})),
+            (PeerQuery::Queued(id()), json!({"Queued": "a"})),
+            (PeerQuery::List(Order::Recent), json!({"List": "recent"})),
+            (PeerQuery::List(Order::Slow), json!({"List": "slow"})),
+            (PeerQuery::List(Order::Failed), json!({"List": "failed"})),
+            (PeerQuery::Handover, json!("Handover")),
+            (PeerQuery::Configured(id()), json!({"Configured": "a"})),
+        ] {
+            assert_eq!(json!(query), released);
+        }
+    }
+
+    /// The other responses are also the output of `covey explain --json` and of the admin API.
+    #[test]
+    fn a_handover_has_the_released_format() {
+        let failures = [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0];
+        let tally = json!({"seconds": 9.0, "completed": 10.0, "failures": failures});
+        let released: Value = json!({
+            "clients": [[1, {"at_ms": 2, "pool": "m", "tenant": "team"}]],
+            "baselines": [[["m", "team"], {"mix": tally, "rates": tally, "peak_per_s": 11.0}]],
+        });
+
+        let handover = Handover::deserialize(&released).expect("a released handover");
+        assert_eq!(json!(handover), released);
+    }
+}

@@ -158,6 +158,13 @@ mod tests {
         full.role = Role::Prefill;
         full.bootstrap_port = 9;
         full.zone = Some(ZoneName::new("eu").expect("a name"));
+
+        // Released gateways read these labels from their peers and from their state files.
+        let released = "replay=tcp://10.0.0.9:5558 events=tcp://10.0.0.9:5557 topic=kv url=http://10.0.0.9:8000 \
+            model=b model=a=1 adapter=sql context=2048 offload=1000000 slots=4 role=prefill bootstrap=9 zone=eu";
+        assert_eq!(encode(&full).join(" "), released);
+        assert_eq!(DRAINED, "drained");
+
         let mut spec = plain.clone();
         spec.adapters = vec![name("sql"); 64];
         assert!(!fits(&spec));

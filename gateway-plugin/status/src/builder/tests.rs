@@ -10,6 +10,7 @@ use super::*;
 use crate::{WorkerIndex, WorkerState};
 
 mod incidents;
+mod row_format;
 
 const DIGEST: &str = "0123456789abcdef0123456789abcdef";
 

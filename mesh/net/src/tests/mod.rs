@@ -20,6 +20,7 @@ mod loopback;
 mod membership;
 mod network;
 mod network_model;
+mod pinned;
 mod platform;
 mod play;
 mod process;

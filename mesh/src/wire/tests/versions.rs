@@ -2,9 +2,6 @@
 
 use super::*;
 
-/// The golden frames of each version from [`WIRE_VERSION_MIN`] on.
-const SUPPORTED: [(u16, &str); 1] = [(6, GOLDEN)];
-
 /// A field of a later version: `{"a": [1, nil, "b", bin(7)]}`.
 const FIELD: &[u8] = b"\x81\xa1a\x94\x01\xc0\xa1b\xc4\x01\x07";
 
@@ -82,13 +79,11 @@ fn a_field_that_is_appended_to_every_struct_changes_no_message() {
 
 #[test]
 fn the_golden_frames_of_all_supported_versions_are_read() {
-    let versions = SUPPORTED.map(|(version, _)| version);
-    assert_eq!(
-        versions.to_vec(),
-        Vec::from_iter(WIRE_VERSION_MIN..=WIRE_VERSION)
-    );
-    for (version, golden) in SUPPORTED {
-        for (kind, bytes) in golden.lines().filter_map(|line| line.split_once(' ')) {
+    for version in WIRE_VERSION_MIN..=WIRE_VERSION {
+        let frames = golden("frames", version);
+        assert!(!frames.is_empty(), "version {version} has no golden file");
+
+        for (kind, bytes) in frames.lines().filter_map(|line| line.split_once(' ')) {
             let decoded = Message::decode(&unhex(bytes));
             assert!(decoded.is_ok(), "{kind} of version {version}: {decoded:?}");
         }

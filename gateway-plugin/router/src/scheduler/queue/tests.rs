@@ -536,3 +536,8 @@ fn named_tenants_do_not_hide_the_longest_queue_of_a_key() {
         Some((2, mesh.arrived[1]))
     );
 }
+
+#[test]
+fn a_head_has_the_released_format() {
+    crate::tests::register_formats::assert_released_format::<Head>("queue");
+}

@@ -6,9 +6,11 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use self::network::{Network, STEP, steps_in};
+use super::report::{RelayReport, UsageReport};
 use super::usage::{Charge, Rates, TenantUsage, WINDOW_S, WORK_DECAY_S};
 use crate::clock::seconds;
 use crate::registers::Topic;
+use crate::tests::register_formats::assert_released_format;
 
 const QUOTA_ACCOUNT: u64 = 1;
 const WORK_ACCOUNT: u64 = 2;
@@ -339,4 +341,10 @@ fn a_debt_survives_a_rolling_restart_and_only_one_gateway_relays_it() {
         .iter()
         .filter(|gateway| gateway.published.contains_key(&topic));
     assert_eq!(relayers.count(), 1);
+}
+
+#[test]
+fn reports_have_the_released_format() {
+    assert_released_format::<UsageReport>("key");
+    assert_released_format::<RelayReport>("relayed-usage");
 }

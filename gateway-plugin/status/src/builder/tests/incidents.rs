@@ -408,6 +408,18 @@ fn a_refusal_names_the_gateways_of_both_sides() {
 }
 
 #[test]
+fn a_refusal_for_the_wire_version_shows_both_versions() {
+    let mut rig = Rig::running();
+    let versions = "wire version 8 at a:1, wire version 6 on the other side";
+    rig.report_problem(&[0], "refused", "version", &["a:1"]);
+    rig.stats[0].problems[0].detail = versions.to_owned();
+
+    let summary = &rig.run(6).incidents[0].summary;
+    assert!(summary.contains("no wire version in common"), "{summary}");
+    assert!(summary.contains(versions), "{summary}");
+}
+
+#[test]
 fn the_loss_of_the_only_peer_can_be_a_crash() {
     use crate::findings::links::Links;
     let mut rig = Rig::running();
