@@ -26,7 +26,7 @@ write_archive() {
   mkdir "$out/$name"
   cp -r "$out/bin" "$out/THIRD-PARTY-LICENSES.txt" "$out/$name"
   tar -c ./*.md mesh/PROTOCOL.md LICENSE sim/scenarios/examples gateway-plugin/{docs,ops,examples,dashboard/docs} \
-    gateway-plugin/deploy/{Containerfile,compose,helm,systemd/covey.service} | tar -x -C "$out/$name"
+    gateway-plugin/deploy/{Containerfile,compose/compose.yaml,helm,systemd/covey.service} | tar -x -C "$out/$name"
 
   # The image's non-root user must be able to run the binary, regardless of the builder's umask.
   chmod -R u=rwX,go=rX "$out/$name"

@@ -64,8 +64,16 @@ systemctl start covey
 eventually prints 'w1 +drained' covey workers list
 echo "ok: a drained worker stays drained after a restart"
 
+grep -q '^state_dir = ' /etc/covey/covey.toml
+[[ -s /var/lib/covey/replica && ! -e /etc/covey/state ]]
+[[ $(journalctl --no-pager -u covey) != *'cannot write to state_dir'* ]]
+echo "ok: the unit's state directory overrides the one from covey init, also in the check before a reload"
+
+covey workers drain w2 > /dev/null
 systemctl kill --signal KILL covey
 eventually prints '^1$' systemctl show --value --property NRestarts covey
+eventually prints 'w2 +drained' covey workers list
+covey workers add w2 > /dev/null
 eventually request '"max_tokens": 1'
-echo "ok: a killed gateway is restarted"
+echo "ok: a killed gateway is restarted, and keeps a drain"
 touch passed

@@ -51,7 +51,8 @@ class Gateway:
         self.name = name
         self.host = host
         self.on_host = ["nsenter", f"--net=/run/netns/{host}"]
-        command = f"hostname {name}; exec covey gateway --config {files}/covey.toml {flags}"
+        # The hosts share a file system, but real ones would not share their saved state.
+        command = f"hostname {name}; exec covey gateway --config {files}/covey.toml --state-dir {name}.state {flags}"
         self.process = Process([*self.on_host, "unshare", "--uts", "sh", "-c", command], Path(f"{name}.log"))
 
     async def status(self, *flags):

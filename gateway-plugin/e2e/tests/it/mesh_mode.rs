@@ -1,5 +1,5 @@
 //! Mesh mode with the files from `covey init`: joining with flags or variables, rotating the secret as the guide says,
-//! and what a refused gateway logs.
+//! what a refused gateway logs, and a power cycle.
 
 use std::fs;
 use std::path::Path;
@@ -9,6 +9,7 @@ use covey_testbed::launch::Gateway;
 use tempfile::{TempDir, tempdir};
 
 use crate::kit::*;
+use crate::registry::{state, workers};
 
 const GUIDE: &str = include_str!("../../../docs/upgrade.md");
 const SECRET_FILE: &str = "mesh.secret";
@@ -222,4 +223,72 @@ fn the_file_in_the_working_directory_is_used_only_without_another_file_or_a_work
         error.contains("using ./covey.toml") && error.contains("127.0.0.1:8000"),
         "{error}"
     );
+}
+
+/// Hazard: `covey init` leaves out `state_dir`, so a power cycle silently undoes the operator's commands.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_file_from_init_keeps_drains_and_added_workers_through_a_power_cycle() {
+    let engines = FakeWorker::fleet(&["a", "a", "a"]).await;
+    let listed = format!("w0={},w1={}", engines[0].url(), engines[1].url());
+    let seed = free_address().unwrap().to_string();
+
+    let dir = tempdir().unwrap();
+    run_in(dir.path(), &["init", "--worker", &listed, "--seed", &seed]);
+    let file = dir.path().join("covey.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(
+        &file,
+        text + "[engines]\nallowed_networks = ['127.0.0.0/8']\n",
+    )
+    .unwrap();
+
+    // The second gateway has another working directory, but the same file and therefore the same state directory.
+    let first = start(covey(&["gateway", "--mesh-name=first"]), dir).await;
+    let mut command = covey(&["gateway", "--mesh-name=second", "--config"]);
+    command.arg(&file);
+    command.arg(format!("--mesh-listen={}", free_address().unwrap()));
+    let second = start(command, tempdir().unwrap()).await;
+    let mut gateways = [first, second];
+    until_converged(&gateways.each_ref()).await;
+
+    // Both commands return only when their change has been saved.
+    let added = format!("w2={}", engines[2].url());
+    assert_eq!(workers(&gateways[0], &["drain", "w0"]).0, Some(0));
+    assert_eq!(workers(&gateways[1], &["add", &added]).0, Some(0));
+
+    for gateway in &mut gateways {
+        gateway.child.kill();
+    }
+    for gateway in &mut gateways {
+        gateway.child.restart().unwrap();
+        gateway.listening().await;
+    }
+
+    for gateway in &gateways {
+        let read = async || ["w0", "w1", "w2"].map(|id| state(gateway, id).unwrap_or_default());
+        until_read("the workers' states", read, |states| {
+            *states == ["drained", "up", "up"]
+        })
+        .await;
+    }
+    assert!(!gateways[1].child.path("state").exists());
+}
+
+#[test]
+fn a_variable_or_flag_overrides_the_state_directory_from_init() {
+    let dir = tempdir().unwrap();
+    run_in(dir.path(), &["init"]);
+    // Not even root can create a directory inside a file, so this stands for a read-only mount.
+    let blocker = dir.path().join("state");
+    fs::write(&blocker, "").unwrap();
+
+    let warns = |command: &mut Command| {
+        let (code, _, error) = output_of(command.current_dir(dir.path()));
+        assert_eq!(code, Some(0), "{error}");
+        error.contains("cannot write to state_dir")
+    };
+    let check = || covey(&["gateway", "--check"]);
+    assert!(warns(&mut check()));
+    assert!(!warns(check().env("COVEY_STATE_DIR", dir.path())));
+    assert!(!warns(check().arg("--state-dir").arg(dir.path())));
 }

@@ -12,7 +12,7 @@ use crate::kit::*;
 const ALLOWED: &str = "engines.allowed_networks = ['127.0.0.0/8']";
 
 /// Runs `covey workers`. Returns the exit code and the output.
-fn workers(process: &Process, args: &[&str]) -> (Option<i32>, String) {
+pub(crate) fn workers(process: &Process, args: &[&str]) -> (Option<i32>, String) {
     let output = covey(&[&["workers", "--admin", &process.admin], args].concat())
         .output()
         .expect("it runs");
@@ -24,7 +24,7 @@ fn workers(process: &Process, args: &[&str]) -> (Option<i32>, String) {
 }
 
 /// Returns the state of a worker, as a gateway lists it.
-fn state(process: &Process, id: &str) -> Option<String> {
+pub(crate) fn state(process: &Process, id: &str) -> Option<String> {
     let (code, text) = workers(process, &["list"]);
     assert_eq!(code, Some(0), "{text}");
     let row = text

@@ -1,7 +1,8 @@
 //! `covey init` creates the files for a new mesh and prints the commands that start its gateways.
 //!
 //! The files are the configuration, and the secret file with which gateways authenticate each other and hash prompts.
-//! Either both are created or none is, and existing files are never overwritten.
+//! Either both are created or none is, and existing files are never overwritten. The configuration names a state
+//! directory, which the first gateway creates, so that it belongs to the user who runs the gateways.
 //!
 //! A *seed* is an address that a gateway contacts to join the mesh. Loopback seeds select a single-machine setup, and
 //! other seeds select a multi-host setup.
@@ -162,6 +163,7 @@ impl InitArgs {
             r#"# Shared by all gateways in the mesh. Paths are relative to this file.
 listen = "{listen}"         # client API; unauthenticated unless you add [[keys]]
 admin_listen = "{admin_listen}"   # dashboard and metrics; keep it private
+state_dir = "state"               # drains, added workers and coverage are saved here
 {workers}
 [mesh]
 secret_file = "mesh.secret"       # authenticates the gateways
