@@ -93,6 +93,7 @@ echo "ok: the commands in compose.yaml start a mesh"
 until_output '10.0.0.10:8000 +up' in_gateway workers list
 in_gateway workers drain http://10.0.0.10:8000 --token-file /etc/covey/admin.token > /dev/null
 in_gateway workers add extra=http://10.0.0.12:8000 --token-file /etc/covey/admin.token > /dev/null
+until_output 'extra +up' in_gateway workers list
 
 for stop in down kill; do
   docker-compose --progress quiet "$stop"

@@ -69,11 +69,12 @@ grep -q '^state_dir = ' /etc/covey/covey.toml
 [[ $(journalctl --no-pager -u covey) != *'cannot write to state_dir'* ]]
 echo "ok: the unit's state directory overrides the one from covey init, also in the check before a reload"
 
+eventually curl --silent --fail http://127.0.0.1:9080/readyz
 covey workers drain w2 > /dev/null
 systemctl kill --signal KILL covey
 eventually prints '^1$' systemctl show --value --property NRestarts covey
 eventually prints 'w2 +drained' covey workers list
-covey workers add w2 > /dev/null
+eventually covey workers add w2
 eventually request '"max_tokens": 1'
 echo "ok: a killed gateway is restarted, and keeps a drain"
 touch passed

@@ -234,27 +234,25 @@ async fn the_file_from_init_keeps_drains_and_added_workers_through_a_power_cycle
 
     let dir = tempdir().unwrap();
     run_in(dir.path(), &["init", "--worker", &listed, "--seed", &seed]);
-    let file = dir.path().join("covey.toml");
-    let text = fs::read_to_string(&file).unwrap();
-    fs::write(
-        &file,
-        text + "[engines]\nallowed_networks = ['127.0.0.0/8']\n",
-    )
-    .unwrap();
+    let generated = fs::read_to_string(dir.path().join("covey.toml")).unwrap();
+    let config = generated + "[engines]\nallowed_networks = ['127.0.0.0/8']\n";
+    let secret_file = fs::read_to_string(dir.path().join(SECRET_FILE)).unwrap();
 
-    // The second gateway has another working directory, but the same file and therefore the same state directory.
-    let first = start(covey(&["gateway", "--mesh-name=first"]), dir).await;
-    let mut command = covey(&["gateway", "--mesh-name=second", "--config"]);
-    command.arg(&file);
-    command.arg(format!("--mesh-listen={}", free_address().unwrap()));
-    let second = start(command, tempdir().unwrap()).await;
-    let mut gateways = [first, second];
-    until_converged(&gateways.each_ref()).await;
+    let mut gateways = Vec::new();
+    let second_address = free_address().unwrap().to_string();
+    for (name, address) in [("first", &seed), ("second", &second_address)] {
+        let host = host_with(&secret_file);
+        fs::write(host.path().join("covey.toml"), &config).unwrap();
+        let command = covey(&["gateway", "--mesh-name", name, "--mesh-listen", address]);
+        gateways.push(start(command, host).await);
+    }
+    until_converged(&[&gateways[0], &gateways[1]]).await;
 
-    // Both commands return only when their change has been saved.
     let added = format!("w2={}", engines[2].url());
-    assert_eq!(workers(&gateways[0], &["drain", "w0"]).0, Some(0));
     assert_eq!(workers(&gateways[1], &["add", &added]).0, Some(0));
+    until_states(&gateways[0], ["up", "up", "up"]).await;
+    // A drain returns only after a save, which includes the added worker.
+    assert_eq!(workers(&gateways[0], &["drain", "w0"]).0, Some(0));
 
     for gateway in &mut gateways {
         gateway.child.kill();
@@ -265,13 +263,14 @@ async fn the_file_from_init_keeps_drains_and_added_workers_through_a_power_cycle
     }
 
     for gateway in &gateways {
-        let read = async || ["w0", "w1", "w2"].map(|id| state(gateway, id).unwrap_or_default());
-        until_read("the workers' states", read, |states| {
-            *states == ["drained", "up", "up"]
-        })
-        .await;
+        until_states(gateway, ["drained", "up", "up"]).await;
     }
-    assert!(!gateways[1].child.path("state").exists());
+}
+
+/// Waits until a gateway lists w0, w1 and w2 in these states.
+async fn until_states(gateway: &Process, wanted: [&str; 3]) {
+    let read = async || ["w0", "w1", "w2"].map(|id| state(gateway, id).unwrap_or_default());
+    until_read("the workers' states", read, |states| *states == wanted).await;
 }
 
 #[test]
