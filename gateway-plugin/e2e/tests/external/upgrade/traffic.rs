@@ -69,7 +69,8 @@ pub(crate) struct Conversation {
 
 impl Conversation {
     fn new(topic: &str, number: usize) -> Self {
-        let content = format!("{number}: a long text about {topic}. ").repeat(150);
+        // Only whole blocks are cached, so hit rates are comparable only if the prompts are equally long.
+        let content = format!("{number:06} {topic:_<24} ").repeat(150);
         Self {
             key: number % KEYS.len(),
             messages: vec![message("user", &content)],
