@@ -30,15 +30,6 @@ pub struct WorkerMeta {
 }
 
 impl WorkerMeta {
-    /// Returns the labels that still apply after the engine restarts, such as the settings of an added worker. Only a
-    /// drain ends with its engine.
-    #[must_use]
-    pub fn lasting_labels(&self) -> Vec<Arc<str>> {
-        let is_drain = |label: &str| label.split('=').next() == Some(DRAINED);
-        let lasting = self.labels.iter().filter(|label| !is_drain(label));
-        lasting.cloned().collect()
-    }
-
     /// Moves the timestamp, and every label's [time](TIME_MARKER), to a mesh time that is `step_ms` later.
     pub fn shift_times(&mut self, step_ms: i64) {
         self.timestamp.hlc = self.timestamp.hlc.shifted(step_ms);

@@ -248,7 +248,12 @@ impl Node {
         self.logs.emit_changes(&mut self.ctx);
         result.map_err(|_| MalformedSection)?;
 
-        self.workers.record_restored(section.reply.incarnations());
+        // Another file may have had a higher incarnation.
+        let replica = &self.logs.replica;
+        let workers = section.reply.incarnations();
+        self.workers.record_restored(
+            workers.filter_map(|(worker, _)| Some((worker, &replica.record(worker)?.incarnation))),
+        );
         Ok(())
     }
 }

@@ -19,12 +19,13 @@ use covey_crdt::mutant;
 use covey_crdt::op::{Op, WorkerUpdate};
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{Hlc, Timestamp};
-use covey_crdt::worker::{WorkerMeta, WorkerRecord};
+use covey_crdt::worker::{DRAINED, WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
 use crate::input::counted_restarts;
 use crate::log::Logs;
 use crate::mesh_event::DropReason;
+use crate::workers::unlisted::last_use;
 use crate::workers::{Workers, is_full, report_dropped};
 
 /// The commands that have yet to be compared with a peer's state.
@@ -121,7 +122,11 @@ impl SavedCommands {
             if !logs.can_publish(ctx) {
                 return;
             }
-            restore_command(ctx, logs, workers, worker, saved);
+
+            // Probes may have overruled a saved boot ID since the first comparison.
+            let knows_later_engine =
+                self.has_unpublished() && knows_later_engine(&logs.replica, workers, worker, saved);
+            restore_command(ctx, logs, workers, worker, saved, knows_later_engine);
         }
 
         self.progress = Progress::Published;
@@ -131,6 +136,29 @@ impl SavedCommands {
     }
 }
 
+/// Returns whether a `saved` record has a later engine process than the replica, which must then have come from an
+/// older file. Boot IDs have no order, so this needs evidence. If it is wrong anyway, the worker has no coverage to lose,
+/// and the next probe corrects the boot ID.
+fn knows_later_engine(
+    replica: &Replica,
+    workers: &Workers,
+    worker: &WorkerId,
+    saved: &WorkerRecord,
+) -> bool {
+    let Some(current) = replica.record(worker).map(|record| &record.incarnation) else {
+        return false;
+    };
+    let is_counted = counted_restarts(current.boot_id.as_str()).is_some();
+    if is_counted || current.boot_id == saved.incarnation.boot_id {
+        return false;
+    }
+
+    let is_in_use =
+        replica.feed(worker).is_some() || last_use(replica, worker) > saved.commanded_at();
+    let is_unconfirmed = workers.restored.get(worker) == Some(current);
+    !is_in_use && (is_unconfirmed || saved.incarnation.counter > current.counter)
+}
+
 /// Publishes the command in a `saved` record, if the replica needs it.
 fn restore_command(
     ctx: &mut Context,
@@ -138,6 +166,7 @@ fn restore_command(
     workers: &mut Workers,
     worker: &WorkerId,
     saved: &WorkerRecord,
+    knows_later_engine: bool,
 ) {
     let Some(Timestamp { hlc: given_at, .. }) = saved.commanded_at() else {
         return;
@@ -147,9 +176,12 @@ fn restore_command(
     let restoration = match (current, &saved.meta) {
         // The worker may have been removed so long ago that its tombstone is gone.
         (None, _) if logs.replica.tombstone_watermark().hlc >= given_at => None,
-        (_, Some(meta)) if !saved.incarnation.is_removed() => {
-            restore_labels(current, &saved.incarnation.boot_id, meta)
-        }
+        (_, Some(meta)) if !saved.incarnation.is_removed() => restore_labels(
+            current,
+            &saved.incarnation.boot_id,
+            meta,
+            knows_later_engine,
+        ),
         _ => restore_removal(current, given_at),
     };
     let Some(Restoration {
@@ -185,6 +217,7 @@ fn restore_labels(
     current: Option<&WorkerRecord>,
     boot_id: &BootId,
     saved: &WorkerMeta,
+    knows_later_engine: bool,
 ) -> Option<Restoration> {
     let revival = |previous: &Incarnation| Restoration {
         incarnation: previous.next(boot_id.clone()),
@@ -198,20 +231,22 @@ fn restore_labels(
     if latest_command.is_some_and(|latest| latest.hlc >= saved.timestamp.hlc) {
         return None;
     }
-    if current.incarnation.is_removed() {
+    let is_outdated = current.incarnation.is_removed() || knows_later_engine;
+    if is_outdated {
         return (!saved.labels.is_empty()).then(|| revival(&current.incarnation));
     }
 
-    let labels = if has_restarted(boot_id, &current.incarnation.boot_id) {
-        // The saved drain has ended, and must not end one that was meant for the new engine.
-        let lasting = saved.lasting_labels();
-        if lasting.is_empty() || current.meta.is_some() {
+    let mut labels = saved.labels.clone();
+    if has_restarted(boot_id, &current.incarnation.boot_id) {
+        labels.retain(|label| !is_drain(label));
+        if labels.is_empty() {
             return None;
         }
-        lasting
-    } else {
-        saved.labels.clone()
-    };
+
+        // A drain in the replica is meant for the new engine.
+        let current_labels = current.meta.iter().flat_map(|meta| &meta.labels);
+        labels.extend(current_labels.filter(|label| is_drain(label)).cloned());
+    }
     Some(Restoration {
         incarnation: current.incarnation.clone(),
         labels: Some(labels),
@@ -226,7 +261,8 @@ fn restore_removal(current: Option<&WorkerRecord>, removed_at: Hlc) -> Option<Re
         None => Incarnation::unknown(),
         Some(current) => {
             let meta = current.meta.as_ref()?;
-            if meta.timestamp.hlc >= removed_at || meta.lasting_labels().is_empty() {
+            let was_added = meta.labels.iter().any(|label| !is_drain(label));
+            if meta.timestamp.hlc >= removed_at || !was_added {
                 return None;
             }
             current.incarnation.clone()
@@ -237,6 +273,12 @@ fn restore_removal(current: Option<&WorkerRecord>, removed_at: Hlc) -> Option<Re
         incarnation: previous.next(BootId::removed()),
         labels: None,
     })
+}
+
+/// Returns whether a label is a drain, which ends with its engine. All other labels, such as the settings of an added
+/// worker, outlast a restart.
+fn is_drain(label: &str) -> bool {
+    label.split('=').next() == Some(DRAINED)
 }
 
 /// Returns whether the engine has restarted since it had the `saved` boot ID. If the boot IDs are restart counts, a

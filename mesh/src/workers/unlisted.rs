@@ -192,7 +192,7 @@ fn has_inheritable_labels(record: &WorkerRecord) -> bool {
 }
 
 /// Returns the time of a worker's newest placement. Once its placements have expired, their watermark stands in for it.
-fn last_use(replica: &Replica, worker: &WorkerId) -> Option<Timestamp> {
+pub(super) fn last_use(replica: &Replica, worker: &WorkerId) -> Option<Timestamp> {
     let totals = replica.totals(worker)?;
     totals.newest.max(totals.watermark)
 }

@@ -168,3 +168,41 @@ fn a_merged_replica_keeps_its_drain_although_the_mesh_has_a_higher_incarnation()
     net.run(3_000);
     assert_eq!(labels(&net, 1).as_deref(), Some(DRAINED));
 }
+
+#[test]
+fn a_drain_survives_an_older_file_that_still_has_the_previous_engine() {
+    let mut net = two_meshes("previous");
+    net.place(0, [1, 2, 3]);
+    net.run(100);
+    let mut save = net.nodes[0].start_save().expect("it has joined");
+    let older_replica = net.nodes[0].save_section(&mut save).expect("a section");
+    net.probe(1, "current");
+    set_labels(&mut net, 1, &[DRAINED]);
+    let commands = net.nodes[1].save_commands();
+
+    for (boot, expected) in [("current", DRAINED), ("next", "")] {
+        let node = start_with(&mut net, &commands);
+        let now = net.now();
+        let wall = net.wall(node);
+        let mut restore = Restore::default();
+        let result = net.nodes[node].restore_section(now, wall, &mut restore, &older_replica);
+        assert_eq!(result, Ok(()));
+
+        net.probe(node, boot);
+        net.run(10_000);
+        assert_eq!(labels(&net, node).as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn a_drain_survives_a_peer_that_has_missed_a_restart() {
+    let mut net = two_meshes("previous");
+    net.probe(1, "previous");
+    net.probe(0, "current");
+    set_labels(&mut net, 0, &[DRAINED]);
+
+    let commands = net.nodes[0].save_commands();
+    join_with(&mut net, &commands, 1);
+    net.probe(1, "current");
+    assert_eq!(labels(&net, 1).as_deref(), Some(DRAINED));
+}
