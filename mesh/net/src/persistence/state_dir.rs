@@ -68,7 +68,7 @@ pub(crate) struct SeenFile {
 impl SeenFile {
     /// Looks at a file.
     pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
-        let metadata = fs::metadata(dir.join(name))?;
+        let metadata = fs::symlink_metadata(dir.join(name))?;
         Ok(Self {
             name: name.to_owned(),
             version: Some((metadata.len(), metadata.modified()?)),
@@ -126,9 +126,22 @@ impl<'a> LockedDir<'a> {
         Ok(Self { dir, _lock: lock })
     }
 
-    /// Drops the files that someone else has deleted or replaced from `unused`.
+    /// Updates `unused` with what others have done: an operator may have deleted a file, and a gateway that shares the
+    /// directory may have set it aside.
     pub(crate) fn refresh(&self, unused: &mut Vec<UnusedFile>) {
-        unused.retain(|unused| !unused.file.is_gone(self.dir));
+        unused.retain_mut(|UnusedFile { file, .. }| {
+            if !file.is_gone(self.dir) {
+                return true;
+            }
+
+            let names = Kind::ALL.into_iter().flat_map(Kind::aside_names);
+            let mut files = names.filter_map(|name| SeenFile::new(self.dir, &name).ok());
+            let Some(renamed) = files.find(|other| other.version == file.version) else {
+                return false;
+            };
+            *file = renamed;
+            true
+        });
     }
 
     /// Sets the current file of a kind aside, unless a gateway with the header `ours` may replace it. Updates `unused`.
@@ -151,7 +164,7 @@ impl<'a> LockedDir<'a> {
 
         let free_name = kind
             .aside_names()
-            .find(|name| !self.dir.join(name).exists());
+            .find(|name| SeenFile::new(self.dir, name).is_err());
         let Some(name) = free_name else {
             return Err(io::Error::other(format!(
                 "{} is unusable, and {SET_ASIDE_MAX} files are set aside already; delete some",

@@ -155,6 +155,10 @@ impl SectionReader {
     /// # Errors
     /// Fails if the file is unreadable, is not a state file, or has a later format.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        // Opening a named pipe would block.
+        if !path.is_file() {
+            return Err(invalid("it is not a regular file"));
+        }
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
         let mut file = BufReader::new(file);
