@@ -58,12 +58,13 @@ impl Site {
         command(&gateway, &["drain", "w2"]);
         until_read("a hit", async || outcome(&gateway).await, |it| it == "hit").await;
         command(&gateway, &["add", &format!("added={}", self.spare.url())]);
-        until("the addition is saved", || {
-            let commands = fs::read(self.dir.path().join("commands")).unwrap_or_default();
-            String::from_utf8_lossy(&commands).contains(&self.spare.url())
-        })
-        .await;
+        until("the addition is saved", || self.has_saved_spare()).await;
         gateway
+    }
+
+    fn has_saved_spare(&self) -> bool {
+        let commands = fs::read(self.dir.path().join("commands")).unwrap_or_default();
+        String::from_utf8_lossy(&commands).contains(&self.spare.url())
     }
 
     /// Returns the contents of the files that are set aside.
@@ -358,4 +359,50 @@ async fn a_directory_that_another_mesh_is_using_stops_the_start() {
         let log = child.log();
         assert!(log.contains("is in use by a running gateway"), "{log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_addition_and_a_removal_are_saved_when_the_command_returns_or_it_warns() {
+    let site = Site::new().await;
+    let gateway = site.start("save_interval = '1h'").await;
+
+    let added = command(&gateway, &["add", &format!("added={}", site.spare.url())]);
+    assert!(
+        site.has_saved_spare() || added.contains("warning"),
+        "{added}"
+    );
+    until("the addition is saved", || site.has_saved_spare()).await;
+    let removed = command(&gateway, &["remove", "added"]);
+    assert!(
+        !site.has_saved_spare() || removed.contains("warning"),
+        "{removed}"
+    );
+
+    let unreachable = command(&gateway, &["add", "down=http://127.0.0.1:1"]);
+    assert!(
+        unreachable.contains("is not saved in state_dir yet"),
+        "{unreachable}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_gateway_in_a_shared_directory_reports_a_file_that_one_has_set_aside() {
+    let site = Site::new().await;
+    let replica = site.dir.path().join("replica");
+    std::os::unix::fs::symlink("missing", replica).unwrap();
+
+    let secret = secret();
+    let late = site
+        .start(&(member(&secret) + "save_interval = '1h'"))
+        .await;
+    let early = site.start(&member(&secret)).await;
+    until_saved_twice(&early).await;
+    early.stop().await;
+
+    command(&late, &["drain", "w0"]);
+    late.until_above(SAVED, 0.0).await;
+    until("the status names the renamed file", || {
+        String::from_utf8_lossy(&status(&late.admin, &[]).stdout).contains("replica.unused-1")
+    })
+    .await;
 }

@@ -174,9 +174,31 @@ async fn wait_for_save(gateway: &Gateway, saves_before: Option<u64>) -> Option<S
         None if is_saved => return None,
         None => "the disk is slow, or another gateway has locked the directory",
     };
-    Some(format!(
+    Some(unsaved_warning(reason))
+}
+
+/// Like [`wait_for_save`], for a worker that was just added. Its settings get a record only after its first probe.
+async fn wait_for_saved_addition(
+    gateway: &Gateway,
+    id: &WorkerId,
+    saves_before: u64,
+) -> Option<String> {
+    gateway.router().config().mesh.state.as_ref()?;
+
+    let has_settings = || {
+        let record = gateway.router().link().record(id);
+        record.is_some_and(|record| record.labels.iter().any(|label| label.starts_with("url=")))
+    };
+    if !wait_until(APPLY_TIMEOUT, has_settings).await {
+        return Some(unsaved_warning("this gateway has not reached the worker"));
+    }
+    wait_for_save(gateway, Some(saves_before)).await
+}
+
+fn unsaved_warning(reason: &str) -> String {
+    format!(
         "warning: this is not saved in state_dir yet ({reason}); it is lost if all gateways restart before a save\n"
-    ))
+    )
 }
 
 /// Drains a worker, so that it stops receiving requests after the grace period.
@@ -332,14 +354,18 @@ pub(super) async fn serve_add(
     }
 
     let covey = Arc::clone(gateway.covey());
+    let id = spec.id.clone();
+    let saves_before = gateway.mesh().saved_state().saves;
     // Adding a worker can block for seconds.
     match spawn_blocking(move || covey.add_worker(spec)).await {
         Ok(Ok(())) => {
             tracing::info!(worker, "an operator added the worker");
+            let warning = wait_for_saved_addition(&gateway, &id, saves_before).await;
             (
                 StatusCode::OK,
                 format!(
-                    "{worker} is added; the other gateways will use it once this gateway has reached it\n"
+                    "{worker} is added; the other gateways will use it once this gateway has reached it\n{}",
+                    warning.unwrap_or_default()
                 ),
             )
         }
@@ -366,6 +392,8 @@ pub(super) async fn serve_remove(
     }
 
     let covey = Arc::clone(gateway.covey());
+    let was_added = ids.iter().any(|id| covey.is_added(id));
+    let saves_before = gateway.mesh().saved_state().saves;
     let removed = ids.clone();
     let submitted = spawn_blocking(move || removed.iter().all(|id| covey.remove_worker(id))).await;
     if !submitted.unwrap_or(false)
@@ -375,9 +403,13 @@ pub(super) async fn serve_remove(
     }
 
     tracing::info!(worker, "an operator removed the worker");
+    let warning = wait_for_save(&gateway, was_added.then_some(saves_before)).await;
     (
         StatusCode::OK,
-        format!("{worker} and its coverage are removed\n"),
+        format!(
+            "{worker} and its coverage are removed\n{}",
+            warning.unwrap_or_default()
+        ),
     )
 }
 
