@@ -77,3 +77,19 @@ fn the_error_for_the_old_configuration_points_to_the_changelog() {
         "{error}"
     );
 }
+
+#[test]
+fn without_the_old_hash_key_file_the_commands_change_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    write_old_files(dir.path(), b"");
+    fs::remove_file(dir.path().join("hash.key")).unwrap();
+
+    // An interactive shell goes on after an error.
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", commands()]).current_dir(dir.path());
+    output_of(shell.env_clear().env("PATH", "/usr/bin:/bin"));
+
+    let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
+    assert_eq!(read("mesh.secret"), OLD_SECRET);
+    assert_eq!(read("covey.toml"), OLD_CONFIG);
+}
