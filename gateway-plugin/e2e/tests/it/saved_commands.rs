@@ -58,13 +58,13 @@ impl Site {
         command(&gateway, &["drain", "w2"]);
         until_read("a hit", async || outcome(&gateway).await, |it| it == "hit").await;
         command(&gateway, &["add", &format!("added={}", self.spare.url())]);
-        until("the addition is saved", || self.has_saved_spare()).await;
+        until("the addition is saved", || self.has_saved(&self.spare)).await;
         gateway
     }
 
-    fn has_saved_spare(&self) -> bool {
+    fn has_saved(&self, added: &FakeWorker) -> bool {
         let commands = fs::read(self.dir.path().join("commands")).unwrap_or_default();
-        String::from_utf8_lossy(&commands).contains(&self.spare.url())
+        String::from_utf8_lossy(&commands).contains(&added.url())
     }
 
     /// Returns the contents of the files that are set aside.
@@ -368,13 +368,13 @@ async fn an_addition_and_a_removal_are_saved_when_the_command_returns_or_it_warn
 
     let added = command(&gateway, &["add", &format!("added={}", site.spare.url())]);
     assert!(
-        site.has_saved_spare() || added.contains("warning"),
+        site.has_saved(&site.spare) || added.contains("warning"),
         "{added}"
     );
-    until("the addition is saved", || site.has_saved_spare()).await;
+    until("the addition is saved", || site.has_saved(&site.spare)).await;
     let removed = command(&gateway, &["remove", "added"]);
     assert!(
-        !site.has_saved_spare() || removed.contains("warning"),
+        !site.has_saved(&site.spare) || removed.contains("warning"),
         "{removed}"
     );
 
@@ -405,4 +405,27 @@ async fn every_gateway_in_a_shared_directory_reports_a_file_that_one_has_set_asi
         String::from_utf8_lossy(&status(&late.admin, &[]).stdout).contains("replica.unused-1")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_replica_does_not_bring_back_the_old_address_of_an_added_worker() {
+    let site = Site::new().await;
+    let (right, wrong) = (secret_of(b'r'), secret_of(b'w'));
+    site.start_and_command(&member(&right)).await.stop().await;
+
+    let successor = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    successor.state().start_time = "1764500000.5";
+    let mistaken = site.start(&member(&wrong)).await;
+    command(&mistaken, &["remove", "added"]);
+    command(&mistaken, &["add", &format!("added={}", successor.url())]);
+    until("the addition is saved", || site.has_saved(&successor)).await;
+    mistaken.stop().await;
+
+    // A seed that does not answer keeps the gateway joining for a few seconds.
+    let seed = Mesh::seeds(&[free_address().unwrap()]);
+    let probes_before = site.spare.probes("/metrics");
+    let corrected = site.start(&(member(&right) + &seed)).await;
+    until_saved_twice(&corrected).await;
+    assert!(site.has_saved(&successor));
+    assert_eq!(site.spare.probes("/metrics"), probes_before);
 }

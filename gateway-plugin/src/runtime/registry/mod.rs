@@ -20,6 +20,8 @@ use std::time::Duration;
 use covey_crdt::change::WorkerView;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::Local;
+use covey_mesh::status::Phase;
+use covey_mesh_net::Mesh;
 use covey_router::workers::Drain;
 use covey_router::{Config, InvalidConfig, Router, WorkerSpec};
 use http::Uri;
@@ -48,6 +50,7 @@ const ZONE_NOT_LISTED: &str = "this gateway sends no requests to the worker's zo
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
 pub(super) struct Registry {
     router: Arc<Router>,
+    mesh: Mesh,
     workers: Arc<HostedWorkers>,
     state: Mutex<State>,
     /// Notified when the added workers should be synced with the records.
@@ -73,6 +76,7 @@ impl Registry {
     pub(super) fn new(member: &Member, configured: Config) -> Self {
         Self {
             router: Arc::clone(member.router()),
+            mesh: member.mesh().clone(),
             workers: Arc::clone(&member.workers),
             changed: Arc::clone(&member.subscribers.inbox.records_changed),
             state: Mutex::new(State {
@@ -212,6 +216,12 @@ impl Registry {
 
     /// Syncs the added workers with the replicated records, and reconfigures the router if they changed.
     pub(super) fn sync_added_workers(&self) {
+        // A joining gateway's records can come from an old state file. If it adopted such an addition, it could publish
+        // that again over a later one.
+        if self.mesh.basic_status().phase == Phase::Joining {
+            return self.changed.notify_one();
+        }
+
         let mut state = self.state.lock();
         let mut has_changed = false;
         for record in self.router.link().records() {
