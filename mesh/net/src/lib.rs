@@ -36,7 +36,6 @@ pub use config::{Advertise, MeshConfig, NetConfig, StateConfig};
 pub use discovery::addresses::{AddressProblem, Addresses, PeerAddress};
 pub use discovery::refusals::RefusalCause;
 pub use mesh::Mesh;
-pub use persistence::state_dir::UnusedFile;
 pub use shared::inspection_queue::{QUERY_TIMEOUT, QueryError};
 pub use shared::peer_rpc::Question;
 pub use shared::{BasicStatus, COMMANDS_MAX};
@@ -47,6 +46,6 @@ pub use statistics::counters::{
 pub use statistics::link_failure::LinkFailure;
 pub use statistics::link_snapshot::LinkSnapshot;
 pub use statistics::log_limiter::{LogDecision, LogLimiter, LogLimiterConfig};
-pub use statistics::saved_state::SavedState;
+pub use statistics::saved_state::{SavedState, UnusedFile};
 
 pub use covey_mesh::host::{Host, MakeHost, NoHost};

@@ -16,9 +16,10 @@ use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use tracing::{info, warn};
 
 use crate::persistence::saver::{POLL, QUEUED_MAX};
-use crate::persistence::state_dir::{Kind, SeenFile, UnusedFile};
+use crate::persistence::state_dir::{Kind, look_at};
 use crate::persistence::state_file::{Header, Kinship, SectionReader, damaged};
 use crate::shared::Shared;
+use crate::statistics::saved_state::{SeenFile, UnusedFile};
 
 /// Loading is abandoned if the disk makes no progress for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -192,7 +193,7 @@ fn read(
     ours: &Header,
     sender: &Sender<Message>,
 ) -> io::Result<Header> {
-    let _ = sender.send(Message::Found(SeenFile::new(dir, name)?));
+    let _ = sender.send(Message::Found(look_at(dir, name)?));
     let mut reader = SectionReader::open(&dir.join(name))?;
 
     let is_set_aside = name != kind.name();

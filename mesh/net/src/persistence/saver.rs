@@ -19,9 +19,10 @@ use crossbeam::channel::{Receiver, Sender, bounded};
 use tracing::{debug, warn};
 
 use crate::config::StateConfig;
-use crate::persistence::state_dir::{Kind, LockedDir, SeenFile, UnusedFile};
+use crate::persistence::state_dir::{Kind, LockedDir};
 use crate::persistence::state_file::{Header, SectionWriter};
 use crate::shared::Shared;
+use crate::statistics::saved_state::{SeenFile, UnusedFile};
 
 /// Capacity of the channel between the mesh thread and the I/O thread, in sections.
 pub(super) const QUEUED_MAX: usize = 4;

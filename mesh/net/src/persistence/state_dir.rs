@@ -10,11 +10,11 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
 use tracing::warn;
 
 use crate::persistence::state_file::{Header, Kinship, SectionReader, owner_only};
+use crate::statistics::saved_state::{SeenFile, UnusedFile};
 
 /// How many files of each kind can be set aside.
 const SET_ASIDE_MAX: u32 = 4;
@@ -57,56 +57,20 @@ impl Kind {
     }
 }
 
-/// A file as it was at some moment. Another gateway that shares the directory may have replaced it since.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SeenFile {
-    pub(crate) name: String,
-    /// The file's size and modification time, or `None` if the disk did not respond.
-    pub(crate) version: Option<(u64, SystemTime)>,
+/// Returns a file's current version.
+pub(crate) fn look_at(dir: &Path, name: &str) -> io::Result<SeenFile> {
+    let metadata = fs::symlink_metadata(dir.join(name))?;
+    Ok(SeenFile {
+        name: name.to_owned(),
+        version: Some((metadata.len(), metadata.modified()?)),
+    })
 }
 
-impl SeenFile {
-    /// Looks at a file.
-    pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
-        let metadata = fs::symlink_metadata(dir.join(name))?;
-        Ok(Self {
-            name: name.to_owned(),
-            version: Some((metadata.len(), metadata.modified()?)),
-        })
-    }
-
-    /// Returns whether the file is known to have been deleted or replaced.
-    fn is_gone(&self, dir: &Path) -> bool {
-        match Self::new(dir, &self.name) {
-            Ok(now) => self.version.is_some() && self.version != now.version,
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        }
-    }
-}
-
-/// A file in the state directory that the gateway could not use, and keeps.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnusedFile {
-    pub(crate) file: SeenFile,
-    /// Why the file could not be used.
-    pub reason: String,
-    /// False for the coverage that a standalone gateway leaves behind when it joins a mesh, which is no fault.
-    pub needs_attention: bool,
-}
-
-impl UnusedFile {
-    pub(crate) const fn new(file: SeenFile, reason: String) -> Self {
-        Self {
-            file,
-            reason,
-            needs_attention: true,
-        }
-    }
-
-    /// Returns the file's name within the state directory.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.file.name
+/// Returns whether a file is known to have been deleted or replaced.
+fn is_gone(dir: &Path, file: &SeenFile) -> bool {
+    match look_at(dir, &file.name) {
+        Ok(now) => file.version.is_some() && file.version != now.version,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
 
@@ -130,12 +94,12 @@ impl<'a> LockedDir<'a> {
     /// directory may have set it aside.
     pub(crate) fn refresh(&self, unused: &mut Vec<UnusedFile>) {
         unused.retain_mut(|UnusedFile { file, .. }| {
-            if !file.is_gone(self.dir) {
+            if !is_gone(self.dir, file) {
                 return true;
             }
 
             let names = Kind::ALL.into_iter().flat_map(Kind::aside_names);
-            let mut files = names.filter_map(|name| SeenFile::new(self.dir, &name).ok());
+            let mut files = names.filter_map(|name| look_at(self.dir, &name).ok());
             let Some(renamed) = files.find(|other| other.version == file.version) else {
                 return false;
             };
@@ -164,7 +128,7 @@ impl<'a> LockedDir<'a> {
 
         let free_name = kind
             .aside_names()
-            .find(|name| SeenFile::new(self.dir, name).is_err());
+            .find(|name| look_at(self.dir, name).is_err());
         let Some(name) = free_name else {
             return Err(io::Error::other(format!(
                 "{} is unusable, and {SET_ASIDE_MAX} files are set aside already; delete some",
@@ -184,7 +148,7 @@ impl<'a> LockedDir<'a> {
     /// Returns the current file of a kind if it is not this mesh's. Since the start, a gateway of a later version, or one
     /// without a [claim](super::claim), may have written it.
     fn find_foreign(&self, kind: Kind, ours: &Header) -> io::Result<Option<UnusedFile>> {
-        let file = match SeenFile::new(self.dir, kind.name()) {
+        let file = match look_at(self.dir, kind.name()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
@@ -199,7 +163,7 @@ impl<'a> LockedDir<'a> {
     /// Deletes the files that were set aside and then `loaded`. The save that has just ended contains their state.
     pub(crate) fn delete_loaded(&self, loaded: &[SeenFile]) {
         for file in loaded {
-            let is_unchanged = SeenFile::new(self.dir, &file.name).is_ok_and(|now| now == *file);
+            let is_unchanged = look_at(self.dir, &file.name).is_ok_and(|now| now == *file);
             if is_unchanged {
                 // If this fails, the next start loads the file again, which does no harm.
                 let _ = fs::remove_file(self.dir.join(&file.name));
