@@ -549,9 +549,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: a gateway cannot save its replica, or has ignored the saved one"
+          summary: "{{ $labels.job }}: a gateway cannot save its state, or cannot use a saved file"
           description: "No requests fail. A restart of all gateways loses coverage and drains."
-          action: "Check the free space and the permissions of state_dir."
+          action: "Run covey status, which shows the error or the file. Check the free space and the permissions of state_dir."
           runbook: "gateway-plugin/docs/runbook.md#state_unusable"
           where: *where
           since: *since
