@@ -76,6 +76,8 @@ def markdown(path, page):
     if path.is_dir():
         entries = "".join(f"- [`{name}`]({name})\n" for name in source_names(path))
         return head + with_staged_links(entries, path, page)
+    if b"\0" in path.read_bytes():
+        return f"{head}This is a binary file.\n"
     return f"{head}`````{path.suffix[1:]}\n{path.read_text().rstrip()}\n`````\n"
 
 
