@@ -94,6 +94,7 @@ impl Plan {
             check_range("caches.host_blocks", cache.host_blocks, 0..=100_000)?;
         }
 
+        check_range("responses_ppm", self.responses_ppm, 0..=1_000_000)?;
         check_range("hash_bits", u64::from(self.hash_bits), 1..=64)?;
         check_range(
             "sizes.replica_ids",

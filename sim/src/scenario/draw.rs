@@ -8,12 +8,14 @@
 //! that a seed produces.
 //!
 //! Every third seed simulates clients, real routers and engines. The other seeds feed generated operations directly to
-//! the gateways' mesh nodes. Half of the seeds with clients concentrate on the scheduler instead of the mesh.
+//! the gateways' mesh nodes. Half of the seeds with clients concentrate on the scheduler instead of the mesh. One
+//! seed in fifteen lets gateways with different [histories](meetings) meet.
 //!
 //! The last hundred seeds of every thousand all have clients, and spread the fleet over zones. Two thirds of them
 //! concentrate on the scheduler.
 
 mod links;
+mod meetings;
 mod newcomers;
 mod nodes;
 mod scheduling;
@@ -36,6 +38,9 @@ impl Plan {
     pub fn from_seed(seed: u64) -> Self {
         if Self::is_newcomer_seed(seed) {
             return Self::draw_newcomers(seed);
+        }
+        if Self::is_meeting_seed(seed) {
+            return Self::draw_meeting(seed);
         }
         if Self::is_scheduling_seed(seed) {
             return Self::draw_scheduling(seed);
@@ -128,6 +133,7 @@ impl Plan {
             ops_per_min,
             faults_ms,
             quiet_ms: 2_000,
+            responses_ppm: 20_000,
             // Short hashes force collisions.
             hash_bits: if random.chance(0.2) { 6 } else { 64 },
             // A short idle timeout makes replicated entries expire during the run.

@@ -184,6 +184,13 @@ pub struct Plan {
     /// Blocks that each turn adds to a conversation; 0 for chains of random length.
     #[serde(rename = "turn_blocks", default)]
     pub turn_blocks: u64,
+    /// How many of a million generated placements record a stored response.
+    #[serde(
+        rename = "responses_ppm",
+        default,
+        skip_serializing_if = "serving::is_zero"
+    )]
+    pub responses_ppm: u64,
     /// Warm restarts; `None` if gateways do not save their replicas.
     #[serde(rename = "saves", default, skip_serializing_if = "Option::is_none")]
     pub saves: Option<SavePlan>,
@@ -329,6 +336,7 @@ impl Default for Plan {
             feeds: None,
             caches: Vec::new(),
             turn_blocks: 0,
+            responses_ppm: 0,
             saves: None,
             serving: None,
             end_us: None,

@@ -44,6 +44,7 @@ impl World {
         if is_full {
             self.check_boot_ids();
             self.record_disputes();
+            self.record_knowledge();
             if self.options.checks == Checks::Full {
                 self.check_random_node();
             }

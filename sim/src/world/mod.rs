@@ -27,6 +27,7 @@ mod faults;
 mod feeds;
 mod links;
 mod measurement;
+mod merges;
 mod open_sessions;
 mod outcome;
 mod pending;
@@ -56,6 +57,7 @@ use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::timestamp::WallMs;
 use covey_mesh::input::{Input, Member, MonoTime};
 
+use crate::check::invariants::i24_times::Times;
 use crate::check::invariants::{Bounds, Violation};
 use crate::check::oracle::Oracle;
 use crate::compare::Method;
@@ -166,6 +168,8 @@ pub struct World {
     needs_propagation: bool,
     /// Whether the convergence bound was extended for a repair from a permanently slow gateway.
     needs_slow_donor: bool,
+    /// Where each mesh time came from, and who has had it.
+    times: Times,
     is_done: bool,
     outcome: Outcome,
     options: RunOptions,
@@ -270,6 +274,7 @@ impl World {
             role_changes: 0,
             needs_propagation: false,
             needs_slow_donor: false,
+            times: Times::default(),
             is_done: false,
             outcome: Outcome {
                 bound_ms: bound::initial_ms(&plan),

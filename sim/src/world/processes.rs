@@ -120,6 +120,7 @@ impl World {
 
         // Load the saved state, discover the workers, and let the node take its first step.
         self.restore_from_disk(slot);
+        self.record_new_process(slot, false);
         self.start_router(slot, replica_id);
         self.send_worker_list(slot);
         self.register_feeds(slot);
@@ -268,6 +269,7 @@ impl World {
         state.index = None;
         state.node = Some(copy.node);
         self.replica_ids[slot] = Some(replica_id);
+        self.record_new_process(slot, true);
 
         for peer in copy.linked {
             self.handle(slot, Input::Link(Link::Down(peer)));

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::ModelName;
-use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+use covey_crdt::keyspace::{HashKeyId, Keyspace, RESPONSES_MODEL, Unit};
 use covey_mesh::input::Load;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::open_sessions::OpenSessions;
 use crate::kernel::Random;
-use crate::scenario::Plan;
+use crate::scenario::{MILLION, Plan};
 
 const MINUTE_US: f64 = 6e7;
 /// The probability that a placement is for the second model.
@@ -47,6 +47,9 @@ pub(super) struct RandomOps {
     /// Memoizes each session's full chain.
     chains: BTreeMap<u64, Arc<[BlockHash]>>,
     loads: Random,
+    responses: Random,
+    /// The probability that a placement records a stored response.
+    response_chance: f64,
     open_sessions: Option<OpenSessions>,
 }
 
@@ -69,6 +72,8 @@ impl RandomOps {
             seed: plan.seed,
             chains: BTreeMap::new(),
             loads: Random::new(plan.seed, "loads"),
+            responses: Random::new(plan.seed, "responses"),
+            response_chance: plan.responses_ppm as f64 / MILLION as f64,
             open_sessions: OpenSessions::from_plan(plan),
         }
     }
@@ -86,7 +91,8 @@ impl RandomOps {
         self.random.exponential(self.gap_us) as u64 + 1
     }
 
-    /// Draws the next placement: a conversation turn if the plan has them, or else a random prefix of a random session.
+    /// Draws the next placement: a conversation turn if the plan has them, or else a random prefix of a random session
+    /// or a stored response.
     pub(super) fn placement(&mut self) -> Placement {
         if let Some(sessions) = &mut self.open_sessions {
             let (worker, chain) = sessions.turn();
@@ -101,11 +107,15 @@ impl RandomOps {
 
         let session = self.random.below(self.sessions);
         let depth = self.random.between(1, self.depth_max);
-        let keyspace =
+        let mut keyspace =
             Arc::clone(&self.keyspaces[usize::from(self.random.chance(SECOND_MODEL_CHANCE))]);
         let node = self.random.below(self.nodes) as usize;
         let worker = self.random.below(self.workers) as usize;
-        let chain = Arc::from(&self.session(session)[..depth as usize]);
+        let mut chain = Arc::from(&self.session(session)[..depth as usize]);
+        if self.responses.chance(self.response_chance) {
+            keyspace = byte_keyspace(RESPONSES_MODEL);
+            chain = Arc::from([BlockHash(self.responses.next_u64())]);
+        }
 
         Placement {
             node,

@@ -242,6 +242,7 @@ impl World {
 
         if difference.is_empty() {
             self.check_all();
+            self.check_essentials();
             self.outcome.converged_ms = Some(self.now_us / 1_000 - self.plan.faults_ms);
             self.start_quiet();
             self.is_done = self.plan.quiet_ms == 0;

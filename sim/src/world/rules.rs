@@ -1,13 +1,11 @@
 //! Checks protocol rules that concern state transitions and so cannot be verified from a snapshot: when a node may
-//! write operations, when it may adopt another time, and what a cache reset must remove.
+//! write operations, and what a cache reset must remove.
 //!
 //! A `slot` is the index of a gateway's simulated machine, and a node is its mesh state machine.
 
 use covey_crdt::id::WorkerId;
-use covey_mesh::limits::{CLOCK_READING_TTL, TIME_TOLERANCE};
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_mesh::time::millis;
 
 use super::World;
 use crate::check::invariants::Violation;
@@ -42,48 +40,6 @@ impl StateBeforeInput {
 }
 
 impl World {
-    /// Checks a step of a node's mesh time. Wrong clocks must not harm the others, so a gateway keeps its time for as long
-    /// as it is in contact with a majority of all gateways that shares this time (rule P7).
-    pub(super) fn check_time_step(&mut self, slot: usize, step_ms: i64) {
-        self.slots[slot].time_adopted_us = self.now_us;
-        let Some(node) = &self.slots[slot].node else {
-            return;
-        };
-        if node.phase() == Phase::Joining {
-            return;
-        }
-
-        let now = self.mono_time(slot);
-        let old_time_ms = node.time(now).0.saturating_add_signed(-step_ms);
-        let status = node.status(now);
-        let is_in_contact = |other: &Node| {
-            let replica_id = other.replica_id().to_string();
-            status.peers.iter().any(|peer| {
-                let has_joined = peer.phase.is_some_and(|phase| phase != Phase::Joining);
-                let has_replied = peer.is_reachable() && peer.rtt_us.is_some();
-                peer.replica_id == replica_id && has_joined && has_replied
-            })
-        };
-        let allies = self.nodes().filter(|(index, other_slot, other)| {
-            // A peer that has only just adopted this time may not have been able to say so yet.
-            let is_settled =
-                self.now_us - other_slot.time_adopted_us > millis(CLOCK_READING_TTL) * 1_000;
-            let time_ms = other.time(self.mono_time(*index)).0;
-            let shares_time = time_ms.abs_diff(old_time_ms) <= millis(TIME_TOLERANCE) / 2;
-            is_settled && shares_time && is_in_contact(other)
-        });
-
-        let side = 1 + allies.count();
-        if 2 * side > self.slots.len() {
-            let message = format!(
-                "{} stepped its time by {step_ms} ms, although {side} of {} gateways shared it",
-                self.slots[slot].name,
-                self.slots.len()
-            );
-            self.report_violation("P7", message);
-        }
-    }
-
     /// Checks that a cache reset removed all blocks recorded for a worker, including those timestamped by other
     /// gateways (rule R4).
     pub(super) fn check_reset(&mut self, slot: usize, worker: &WorkerId) {

@@ -12,6 +12,7 @@ use super::disks::Disk;
 use super::serving::Gateway;
 use super::shutdowns::Shutdown;
 use crate::check::invariants::i22_removals::WorkerList;
+use crate::check::invariants::i24_essentials::KnownEssentials;
 use crate::check::invariants::{HighWater, LocalPending, PeerPending, ReadIndex, ReplicaSnapshot};
 use crate::kernel::Clock;
 
@@ -84,8 +85,8 @@ pub(super) struct Slot {
     /// The oscillator's count when the monotonic clock read 0.
     pub(super) mono_zero_us: u64,
     pub(super) clock: Clock,
-    /// When the node last adopted another side's mesh time.
-    pub(super) time_adopted_us: u64,
+    /// The drains and stored responses that the current process has known.
+    pub(super) essentials: KnownEssentials,
     /// The latest mesh time that the node has had since its replica was empty.
     pub(super) latest_time: MeshMs,
     pub(super) timer_us: Option<u64>,
@@ -147,7 +148,7 @@ impl Slot {
             process: 0,
             mono_zero_us: 0,
             clock,
-            time_adopted_us: 0,
+            essentials: KnownEssentials::default(),
             latest_time: MeshMs::default(),
             timer_us: None,
             paused_until_us: None,

@@ -29,6 +29,7 @@ impl World {
             && self.slots[slot_index].active_node().is_some()
         {
             self.record_listing(slot_index, event);
+            self.record_reset(event);
         }
 
         let slot = &mut self.slots[slot_index];
@@ -229,7 +230,8 @@ impl World {
         *total_bytes += bytes as u64;
     }
 
-    /// Grants a node's request for a new replica ID, unless its ID has already changed.
+    /// Grants a node's request for a new replica ID, unless its ID has already changed. Checks that the node keeps
+    /// its replica.
     fn adopt_replica_id(
         &mut self,
         slot_index: usize,
@@ -238,9 +240,21 @@ impl World {
         after_ms: u64,
     ) {
         self.increment_counter(coverage_counters::for_new_replica_id(reason));
+        let had_workers = self.has_workers(slot_index);
         if self.replica_ids[slot_index] == Some(old) {
             self.change_replica_id(slot_index, after_ms);
         }
+
+        if had_workers && !self.has_workers(slot_index) && reason != NewReplicaId::ClockStepped {
+            let message = format!("gw-{slot_index} discarded its replica, but kept its time");
+            self.report_violation("I24", message);
+        }
+    }
+
+    /// Returns whether a gateway's replica has any worker.
+    fn has_workers(&self, slot_index: usize) -> bool {
+        let node = self.slots[slot_index].node.as_ref();
+        node.is_some_and(|node| node.replica().counts().workers > 0)
     }
 
     /// Returns whether a node's state differs from a peer's. A peer that is no longer running counts as different.

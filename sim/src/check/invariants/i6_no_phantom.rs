@@ -1,8 +1,8 @@
 //! I6: a replica contains no phantom blocks.
 //!
 //! Every block in a worker's *coverage* (the cached blocks inferred from routed requests) must come from a request that
-//! the worker accepted in its current *incarnation* (the current lifetime of its cache). The oracle records all
-//! accepted requests.
+//! the worker accepted in its current *incarnation* (the current lifetime of its cache). A stored response lasts
+//! for as long as the engine process. The oracle records all accepted requests.
 
 use super::{NodeState, Violation};
 use crate::check::oracle::Oracle;
@@ -19,9 +19,13 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
             continue;
         };
 
-        let phantom = blocks
-            .keys()
-            .find(|path| !oracle.was_accepted(&key.worker, &record.incarnation, **path));
+        let phantom = blocks.keys().find(|path| {
+            if key.keyspace.is_kv_cache() {
+                !oracle.was_accepted(&key.worker, &record.incarnation, **path)
+            } else {
+                !oracle.was_accepted_by(&key.worker, &record.incarnation.boot_id, **path)
+            }
+        });
         if let Some(path) = phantom {
             let message = format!(
                 "{}: {} never accepted {path:?} in {:?}",

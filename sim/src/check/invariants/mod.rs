@@ -19,6 +19,8 @@ mod i20_rejections;
 pub(crate) mod i21_zones;
 pub(crate) mod i22_removals;
 pub(crate) mod i23_commands;
+pub(crate) mod i24_essentials;
+pub(crate) mod i24_times;
 mod i2_bounds;
 mod i2_top_k;
 mod i3_prefix_closed;

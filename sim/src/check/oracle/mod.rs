@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::hash::{BlockHash, PathId};
-use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_crdt::op::{Op, WorkerUpdate};
 use covey_crdt::timestamp::Timestamp;
 use covey_mesh::node::Node;
@@ -73,7 +73,7 @@ pub struct Oracle {
     is_inexact: bool,
     /// Whether replicas may drop the tombstones of removed workers in this run.
     cuts_tombstones: bool,
-    /// The workers that were removed. Only tracked if `cuts_tombstones` is set.
+    /// The workers that were removed.
     removed: BTreeSet<WorkerId>,
     history: BTreeMap<WorkerId, History>,
     /// Incarnations of all feeds that were published.
@@ -160,10 +160,13 @@ impl Oracle {
     fn record_op(&mut self, replica_id: ReplicaId, process: u32, seq: u64, op: Op) {
         let worker = op.worker();
 
+        if is_removal(&op) {
+            self.removed.insert(worker.clone());
+        }
+
         // Once a tombstone is dropped, a late op recreates the worker. The state then depends on the delivery order.
         if is_removal(&op) && self.cuts_tombstones {
             self.is_inexact = true;
-            self.removed.insert(worker.clone());
             self.uncertain.insert(worker.clone());
         }
 
@@ -255,6 +258,12 @@ impl Oracle {
     /// Returns whether the worker's tombstone may have been dropped, which lets it return with an old incarnation.
     #[must_use]
     pub fn may_be_forgotten(&self, worker: &WorkerId) -> bool {
+        self.cuts_tombstones && self.was_removed(worker)
+    }
+
+    /// Returns whether any gateway has ever removed the worker.
+    #[must_use]
+    pub fn was_removed(&self, worker: &WorkerId) -> bool {
         self.removed.contains(worker)
     }
 
@@ -326,6 +335,15 @@ impl Oracle {
     #[must_use]
     pub fn was_accepted(&self, worker: &WorkerId, incarnation: &Incarnation, path: PathId) -> bool {
         self.paths.was_accepted(worker, incarnation, path)
+    }
+
+    /// Returns whether the engine process with this boot ID accepted `path`, in any incarnation of `worker`.
+    #[must_use]
+    pub fn was_accepted_by(&self, worker: &WorkerId, boot_id: &BootId, path: PathId) -> bool {
+        let mut incarnations = self.paths.incarnations(worker);
+        incarnations.any(|incarnation| {
+            incarnation.boot_id == *boot_id && self.was_accepted(worker, incarnation, path)
+        })
     }
 
     /// Predicts the incarnations and the coverage of a replica that has applied exactly the ops in `vector`. Uncertain

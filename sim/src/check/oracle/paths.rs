@@ -109,6 +109,14 @@ impl Paths {
         Some(self.get(self.number(path)?).block)
     }
 
+    /// Returns the incarnations of `worker` that accepted any prompt.
+    pub(super) fn incarnations(&self, worker: &WorkerId) -> impl Iterator<Item = &Incarnation> {
+        self.accepted
+            .get(worker)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+    }
+
     /// Returns whether this incarnation of `worker` accepted a prompt that starts with `path`.
     pub(super) fn was_accepted(
         &self,
