@@ -122,6 +122,7 @@ pub mod replica {
 
 pub mod worker {
     //! Worker records and per-worker coverage totals.
+    pub use crate::state::essentials::{Essentials, StoredResponse};
     pub use crate::state::record::{DRAINED, TIME_MARKER, WorkerMeta, WorkerRecord};
     pub use crate::state::worker::Totals;
 }

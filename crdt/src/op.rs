@@ -94,6 +94,16 @@ impl Op {
         }
     }
 
+    /// Returns whether the op can carry [essentials](crate::worker::Essentials), which gateways may publish again later.
+    #[must_use]
+    pub fn is_essential(&self) -> bool {
+        match self {
+            Self::Placement(placement) => !placement.keyspace.is_kv_cache(),
+            Self::Watermark(_) => false,
+            Self::Worker(_) => true,
+        }
+    }
+
     /// Returns the worker that the op changes.
     #[must_use]
     pub const fn worker(&self) -> &WorkerId {

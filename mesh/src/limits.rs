@@ -165,6 +165,10 @@ pub const UNLISTED_GRACE: Duration = Duration::from_mins(1);
 /// Gateways stop adding workers at half of [`WORKERS_MAX`], and this leaves room for a deployment below that. The limit
 /// counts listed workers too, so that a partition never exceeds it, however many workers are cut off.
 pub const WORKERS_KEPT: usize = WORKERS_MAX / 2 - 512;
+/// How long a gateway keeps the commands and stored responses of a replaced incarnation, in case its engine still runs.
+pub(crate) const SALVAGE_TTL: Duration = Duration::from_mins(5);
+/// Maximum number of stored responses that a gateway restores at once.
+pub(crate) const SALVAGED_RESPONSES_MAX: usize = 1_024;
 /// Maximum number of load registers in a frame.
 pub(crate) const LOADS_PER_FRAME: usize = 192;
 /// Maximum number of named registers per gateway.

@@ -159,6 +159,8 @@ pub enum MeshEvent {
         /// How far its mesh time stepped, in milliseconds; negative if it stepped back.
         step_ms: i64,
     },
+    /// The step to another mesh time has cost the gateway its coverage, or a part of it (R8).
+    CoverageLost,
     /// A worker's boot ID is flapping, which suggests that two engines share an address. The change was ignored.
     BootIdFlaps {
         /// The worker.

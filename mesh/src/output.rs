@@ -15,7 +15,7 @@ use crate::subscriber::Role;
 /// Why a node needs a new replica ID.
 ///
 /// The host must close all links and call [`Node::adopt_replica_id`](crate::node::Node::adopt_replica_id). The node
-/// keeps its replica, except after [`Self::ClockStepped`] and [`Self::SavedStateOutdated`].
+/// keeps its replica, except after [`Self::ClockStepped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum NewReplicaId {
@@ -28,8 +28,6 @@ pub enum NewReplicaId {
     Cloned,
     /// This replica ID is so old that version vectors no longer track it (P10).
     BelowWatermark,
-    /// The replica that was restored from disk would overwrite newer state in the mesh (P13).
-    SavedStateOutdated,
 }
 
 impl NewReplicaId {

@@ -89,13 +89,6 @@ impl DiffReply {
         (newest > Timestamp::ZERO).then_some(newest)
     }
 
-    /// Returns the incarnation of each worker whose record the reply contains.
-    pub fn incarnations(&self) -> impl Iterator<Item = (&WorkerId, &Incarnation)> {
-        self.workers
-            .iter()
-            .map(|(worker, record)| (worker, &record.incarnation))
-    }
-
     /// Returns the worker records, including tombstones.
     #[must_use]
     pub fn records(&self) -> &[(WorkerId, WorkerRecord)] {

@@ -15,6 +15,7 @@ pub(crate) mod address;
 pub(crate) mod ages;
 pub(crate) mod applied_placement;
 pub mod chain;
+pub(crate) mod essentials;
 pub(crate) mod expanded;
 pub(crate) mod feed;
 pub(crate) mod hashes;

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use super::address::{BlockRef, Tip};
 use super::applied_placement::AppliedPlacement;
 use super::chain::{ChainChunk, Chains, Merge, TooDeep};
+use super::essentials::{Essentials, StoredResponse};
 use super::feed::FeedState;
 use super::names::holder_hash;
 use super::placed::Placed;
@@ -515,6 +516,50 @@ impl Replica {
                 .feeds()
                 .all(|(id, feed)| feed.is_consistent(id, self.chains()))
             && self.chains().is_consistent()
+    }
+}
+
+/// What a gateway needs in order to restore [`Essentials`].
+impl Replica {
+    /// Returns the essentials of all workers, including tombstones.
+    pub fn essentials(&self) -> impl Iterator<Item = Essentials> {
+        self.entries(None)
+            .map(|(id, worker)| Essentials::new(id, worker, self.chains()))
+    }
+
+    /// Returns the essentials that have lost against a higher incarnation since the previous call, or `None` if no
+    /// incarnations have competed or appeared.
+    pub fn take_superseded(&mut self) -> Option<Vec<Essentials>> {
+        let has_news = std::mem::take(&mut self.shared.has_new_incarnations);
+        has_news.then(|| std::mem::take(&mut self.shared.superseded))
+    }
+
+    /// Returns the earliest time at which a worker's current incarnation is known to have been in use.
+    #[must_use]
+    pub fn first_use(&self, worker: &WorkerId) -> Option<Timestamp> {
+        // A watermark is never older than the placements that it has evicted.
+        let uses = self.holders_in(worker).filter_map(|(_, placed)| {
+            if placed.watermark() > Watermark::LOWEST {
+                return Some(placed.watermark().timestamp);
+            }
+            Some(placed.segments(None).next()?.timestamp)
+        });
+        uses.min()
+    }
+
+    /// Returns whether placing a stored response on `worker` would add it to the coverage.
+    #[must_use]
+    pub fn lacks(&self, worker: &WorkerId, response: &StoredResponse) -> bool {
+        let mut holders = self.holders_in(worker);
+        let Some((_, placed)) = holders.find(|(keyspace, _)| **keyspace == response.keyspace)
+        else {
+            return true;
+        };
+
+        let end = self.chains().resolve(Tip::from_chain(&response.chain));
+        let is_covered =
+            end.is_some_and(|end| placed.covered_prefix_len(self.chains(), end) == end.depth);
+        !is_covered && response.stored_at > placed.watermark().timestamp.hlc
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use super::address::RunId;
 use super::chain::Chains;
+use super::essentials::Essentials;
 use crate::change::{Change, Coverage, HolderKey, HolderSlot};
 use crate::digest::Digest;
 use crate::id::WorkerId;
@@ -35,6 +36,10 @@ pub(crate) struct Shared {
     pub(crate) changes: Vec<Change>,
     /// Workers whose feed has changed since the replica's owner last asked.
     pub(crate) changed_feeds: VecDeque<WorkerId>,
+    /// What has lost against a higher incarnation since the replica's owner last asked.
+    pub(crate) superseded: Vec<Essentials>,
+    /// Whether any worker's incarnation may have changed since then.
+    pub(crate) has_new_incarnations: bool,
     pub(crate) counts: Counts,
     /// The digest of the entire replica: the sum of its parts' digests.
     root_digest: Digest,
@@ -52,6 +57,14 @@ impl Shared {
     pub(crate) const fn replace_digest(&mut self, before: Digest, after: Digest) {
         self.root_digest.remove(before);
         self.root_digest.add(after);
+    }
+
+    /// Keeps what has lost against a higher incarnation for the replica's owner.
+    pub(crate) fn supersede(&mut self, essentials: Essentials) {
+        self.has_new_incarnations = true;
+        if !essentials.is_empty() {
+            self.superseded.push(essentials);
+        }
     }
 
     /// Assigns a slot to a new holder, reusing a free one if possible, and announces the holder to the read index.

@@ -8,9 +8,11 @@
 //! the coverage, eviction watermarks, capacity and labels (P1). The incarnation never decreases (I4), so the discarded
 //! state cannot return (I5).
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::address::RunId;
+use super::essentials::Essentials;
 use super::feed::FeedState;
 use super::lanes::{LaneKey, Lanes};
 use super::names::holder_hash;
@@ -118,6 +120,7 @@ impl Worker {
             feed: None,
         };
         worker.update_digest(id, shared);
+        shared.has_new_incarnations = true;
         shared.changes.push(Change::Worker(worker.view(id)));
         worker
     }
@@ -159,6 +162,12 @@ impl Worker {
         shared: &mut Shared,
     ) -> Merged {
         let old_incarnation = self.record.incarnation.clone();
+        match record.incarnation.cmp(&old_incarnation) {
+            Ordering::Less => shared.supersede(Essentials::without_responses(id, record)),
+            Ordering::Greater => shared.supersede(Essentials::new(id, self, &shared.chains)),
+            Ordering::Equal => {}
+        }
+
         if self.record.merge(record) == Merged::Unchanged {
             return Merged::Unchanged;
         }

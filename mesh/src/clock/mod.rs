@@ -9,59 +9,70 @@
 //! cannot explain counts. A correction of drift therefore never overshoots, however slow or asymmetric the link is, and mesh time
 //! runs no faster than the fastest oscillator and no slower than the slowest.
 //!
-//! A gateway follows the median of these times, including its own. That one rule makes a new gateway adopt the mesh's
-//! time, cancels drift, and makes the smaller of two sides adopt the larger one's time when they meet. [`Source`]
-//! decides who has a vote, and [`Seniority`] breaks ties.
+//! Gateways that agree cancel their drift by following the median. If they disagree, the time with more [`Seniority`]
+//! wins, however many gateways have the other one.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use covey_crdt::id::{GatewayName, ReplicaId};
+use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{CLOCK_READING_TTL, SEQ_MAX, TIME_TOLERANCE};
-use crate::time::{MonoTime, micros};
+use crate::time::{MonoTime, micros, millis};
 
-/// How long a lone gateway's time can be outvoted by gateways that start after it, as in a restart of the whole mesh.
-const ESTABLISHED_S: u32 = 60;
+/// A time is established once gateways have shared it for this long.
+const ESTABLISHED_AFTER: Duration = Duration::from_mins(1);
+/// How long a gateway waits for a peer with a junior time to give way.
+const DISPUTE_MAX: Duration = CLOCK_READING_TTL.saturating_mul(2);
+/// How much two reports can misstate a difference in age, apart from network delays.
+const AGE_ERROR: Duration = Duration::from_secs(2);
+/// Replaces [`AGE_ERROR`] in a time's first minute, when its age is reported in milliseconds.
+const YOUNG_AGE_ERROR: Duration = Duration::from_millis(2);
 
-/// What a gateway's time is based on. Only the gateways with the best source have a vote.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// Decides which of two times wins. An established time beats any other, and otherwise the older one wins.
+///
+/// Both fields only grow, and a report never overstates them, so two gateways cannot both give way to each other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Seniority {
+    is_established: bool,
+    age: Duration,
+}
+
+/// The weight of a report for gateways of 0.1.0, which follow the median of the reports with the highest source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Source {
-    /// The gateway is joining, and proposes its wall clock's time in case the whole mesh is starting.
+    /// The sender has not read the receiver's clock yet, and may still give way.
     #[default]
     Wall,
-    /// The gateway has joined on its own, and started its time from its wall clock.
     Alone,
-    /// The gateway continues the time in its state file, advanced by the downtime that its wall clock shows.
     File,
-    /// The time is established: other gateways have shared it, or it has been in use for [`ESTABLISHED_S`].
+    /// The sender has read the receiver's clock, and keeps this time.
     Mesh,
 }
 
-/// Decides which of two equally large sides keeps its time: the one that was once larger, or else the older one.
-///
-/// Both fields only grow, and a peer's copy is never newer than the original, so only equally old sides can both give way.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Seniority {
-    /// The most gateways that have shared this time at once.
+/// A [`Seniority`] on the wire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct ReportedSeniority {
+    /// In the time's first minute, the milliseconds of its age. Later, more than 1 if it is established. Gateways of
+    /// 0.1.0 send how many gateways have shared the time, which fits both meanings.
     gateways: u16,
-    /// For how many seconds this time has been running.
     age_s: u32,
 }
 
 /// What a gateway tells its peers about its clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockReport {
-    /// The gateway's mesh time, or its proposal while it is joining.
+    /// The gateway's mesh time.
     pub(crate) time_ms: u64,
     /// How far the gateway's wall clock is ahead of `time_ms`. Only used to tell operators about a wrong clock.
     pub(crate) wall_ahead_ms: i64,
     source: Source,
-    seniority: Seniority,
+    seniority: ReportedSeniority,
 }
 
 impl ClockReport {
@@ -71,42 +82,43 @@ impl ClockReport {
     }
 }
 
+impl From<Seniority> for ReportedSeniority {
+    fn from(seniority: Seniority) -> Self {
+        let gateways = if seniority.age < ESTABLISHED_AFTER {
+            seniority.age.subsec_millis() as u16
+        } else {
+            u16::MAX * u16::from(seniority.is_established)
+        };
+        let age_s = u32::try_from(seniority.age.as_secs()).unwrap_or(u32::MAX);
+        Self { gateways, age_s }
+    }
+}
+
+impl From<ReportedSeniority> for Seniority {
+    fn from(ReportedSeniority { gateways, age_s }: ReportedSeniority) -> Self {
+        let mut age = Duration::from_secs(age_s.into());
+        let is_young = age < ESTABLISHED_AFTER;
+        if is_young {
+            age += Duration::from_millis(gateways.min(999).into());
+        }
+        let is_established = !is_young && gateways > 1;
+        Self {
+            is_established,
+            age,
+        }
+    }
+}
+
 /// A peer's latest report.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading {
-    name: GatewayName,
-    has_joined: bool,
-    report: ClockReport,
-    received_at: MonoTime,
+    pub(crate) report: ClockReport,
+    pub(crate) received_at: MonoTime,
     /// The peer wrote the report at most this long before it was received.
-    rtt: Duration,
-    /// False if the peer may have restarted since, and votes under its new replica ID.
-    has_vote: bool,
+    pub(crate) rtt: Duration,
 }
 
 impl Reading {
-    pub(crate) const fn new(
-        name: GatewayName,
-        has_joined: bool,
-        report: ClockReport,
-        received_at: MonoTime,
-        rtt: Duration,
-    ) -> Self {
-        Self {
-            name,
-            has_joined,
-            report,
-            received_at,
-            rtt,
-            has_vote: true,
-        }
-    }
-
-    /// Returns whether the peer has the time of a local clock that runs `offset_us` ahead of the monotonic clock.
-    fn agrees_with(&self, offset_us: i128) -> bool {
-        is_within_tolerance(self.lead_us(offset_us))
-    }
-
     fn is_valid(&self, now: MonoTime) -> bool {
         now.since(self.received_at) <= CLOCK_READING_TTL
     }
@@ -123,14 +135,18 @@ impl Reading {
     }
 }
 
-/// One gateway's opinion about the time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Vote {
-    /// How far the voter's time is certain to be ahead of the local mesh time.
-    lead_us: i128,
-    seniority: Seniority,
-    /// How much further away the voter's time may be.
-    uncertainty: Duration,
+/// What a gateway does about a peer's time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Agrees,
+    /// The peer has to give way.
+    Prevails,
+    /// The gateway has adopted the peer's time.
+    Steps {
+        step_ms: i64,
+        /// Timestamps after this one were taken from the abandoned time, and are off by `step_ms`.
+        wrong_after: MeshMs,
+    },
 }
 
 /// A gateway's mesh time, and its readings of its peers' clocks.
@@ -138,31 +154,26 @@ struct Vote {
 pub(crate) struct MeshClock {
     /// Mesh time minus monotonic time.
     offset_us: i128,
-    source: Source,
-    has_joined: bool,
-    /// The offset that this gateway reports until it has joined. Reporting the offset that it has adopted instead would
-    /// give extra votes to whichever peer it happened to meet first.
-    proposed_offset_us: i128,
     /// The seniority at `seniority_at`, from when it keeps ageing.
     seniority: Seniority,
     seniority_at: MonoTime,
-    /// The readings outlive their links for a few seconds, so that the order in which links break and return does not
-    /// decide the vote.
+    /// Since when some peer has had the same time.
+    shared_since: Option<MonoTime>,
     readings: BTreeMap<ReplicaId, Reading>,
+    /// Since when each peer has had another time.
+    disputes: BTreeMap<ReplicaId, MonoTime>,
 }
 
 impl MeshClock {
     /// Creates a clock that starts at the wall clock's time.
     pub(crate) fn new(now: MonoTime, wall: WallMs) -> Self {
-        let offset_us = offset_us(now, wall.0);
         Self {
-            offset_us,
-            source: Source::Wall,
-            has_joined: false,
-            proposed_offset_us: offset_us,
+            offset_us: offset_us(now, wall.0),
             seniority: Seniority::default(),
             seniority_at: now,
+            shared_since: None,
             readings: BTreeMap::new(),
+            disputes: BTreeMap::new(),
         }
     }
 
@@ -171,157 +182,154 @@ impl MeshClock {
         MeshMs(read_ms(now, self.offset_us))
     }
 
-    /// Continues the time of a state file. Of several files or sections, the latest counts, so that no saved timestamp
-    /// is in the future.
+    /// Continues the time of a state file.
     pub(crate) fn resume_at(&mut self, now: MonoTime, time: MeshMs) {
-        if self.source < Source::File || time > self.time(now) {
-            self.offset_us = offset_us(now, time.0);
-            self.proposed_offset_us = self.offset_us;
-        }
-        self.source = self.source.max(Source::File);
+        self.offset_us = offset_us(now, time.0);
     }
 
-    /// Records that the gateway has joined, and from now on votes for the time that it uses.
-    pub(crate) fn set_joined(&mut self, now: MonoTime) {
-        self.has_joined = true;
-        self.update_source(now);
-    }
+    /// Returns the report for an exchange with `peer`.
+    pub(crate) fn report(&self, now: MonoTime, wall: WallMs, peer: ReplicaId) -> ClockReport {
+        let time_ms = self.time(now).0;
+        let has_read_peer = self.readings.contains_key(&peer);
 
-    /// Returns the report for an exchange.
-    pub(crate) fn report(&self, now: MonoTime, wall: WallMs) -> ClockReport {
-        let time_ms = read_ms(now, self.reported_offset_us());
         ClockReport {
             time_ms,
             wall_ahead_ms: saturating_i64(i128::from(wall.0) - i128::from(time_ms)),
-            source: self.source,
-            seniority: self.seniority(now),
+            source: if has_read_peer {
+                Source::Mesh
+            } else {
+                Source::Wall
+            },
+            seniority: self.seniority(now).into(),
         }
     }
 
-    /// Records a reading of `peer`'s clock. Returns whether the peer has a different time.
-    pub(crate) fn record(&mut self, peer: ReplicaId, reading: Reading) -> bool {
-        // A new replica with a known name has either restarted, or was given the same name as another gateway (R9).
-        // Until the other one reports again, it may support the local time, but must not help to outvote it.
-        if !self.readings.contains_key(&peer) {
-            for other in self.readings.values_mut() {
-                if other.name == reading.name && !other.agrees_with(self.offset_us) {
-                    other.has_vote = false;
-                }
-            }
-        }
-
-        let has_other_time = !reading.agrees_with(self.offset_us);
+    /// Records a reading of `peer`'s clock, and adopts that time if it wins. `usable` has the times at which the coverage
+    /// from a state file would stay usable.
+    pub(crate) fn record(
+        &mut self,
+        peer: ReplicaId,
+        reading: Reading,
+        usable: Option<RangeInclusive<u64>>,
+    ) -> Verdict {
+        let now = reading.received_at;
+        let lead_us = reading.lead_us(self.offset_us);
+        let theirs = Seniority::from(reading.report.seniority);
         self.readings.insert(peer, reading);
-        has_other_time
+
+        if is_within_tolerance(lead_us) {
+            self.disputes.remove(&peer);
+            // A slow link can hide that the peer's seniority belongs to another time.
+            if reading.rtt <= TIME_TOLERANCE {
+                self.raise_seniority(now, theirs);
+            }
+            return Verdict::Agrees;
+        }
+        let disputed_for = now.since(*self.disputes.entry(peer).or_insert(now));
+        let ours = self.seniority(now);
+
+        let mut gives_way = theirs > ours;
+        if mutant::is_active("follows-latest-clock") {
+            gives_way = lead_us > 0;
+        }
+        let wastes_file = usable.is_some_and(|usable| {
+            usable.contains(&self.time(now).0) && !usable.contains(&reading.report.time_ms)
+        });
+
+        // Gateways of 0.1.0 keep a junior time if they are the majority. The mesh then has to take theirs.
+        let is_unyielding = reading.report.source == Source::Mesh
+            && disputed_for >= DISPUTE_MAX
+            && lead_us.unsigned_abs() > (reading.rtt + TIME_TOLERANCE).as_micros();
+
+        let is_young = theirs.age < ESTABLISHED_AFTER;
+        if gives_way && wastes_file && is_young {
+            // A young time has less to lose than a state file.
+            self.outrank(now, ours, ESTABLISHED_AFTER);
+        } else if gives_way {
+            return self.adopt(reading);
+        } else if is_unyielding {
+            self.outrank(now, ours, ESTABLISHED_AFTER);
+            return self.adopt(reading);
+        } else if lead_us < 0 && reading.rtt <= disputed_for + TIME_TOLERANCE {
+            // Neither side may look senior to the other. The later time then wins, because a step forward keeps a replica.
+            let error = if is_young { YOUNG_AGE_ERROR } else { AGE_ERROR };
+            self.outrank(now, theirs, error + 2 * reading.rtt);
+        }
+        Verdict::Prevails
     }
 
-    /// Moves the time to the median of the votes. Returns the step in milliseconds if it exceeds the tolerance, which
-    /// means that this gateway has adopted another side's time.
-    pub(crate) fn follow_median(&mut self, now: MonoTime) -> Option<i64> {
-        self.readings.retain(|_, reading| reading.is_valid(now));
-        self.establish_shared_time();
-
-        let source = self.best_source();
-        let mut votes = self.votes(now, source);
-        let winner = median(&mut votes, source);
-        let is_other_side = !is_within_tolerance(winner.lead_us);
+    /// Takes over a peer's time and its seniority.
+    fn adopt(&mut self, reading: Reading) -> Verdict {
+        let now = reading.received_at;
+        let old_ms = self.time(now).0;
+        let old_age = self.seniority(now).age;
 
         // With no good time of its own, a gateway does best to assume that the delay is the same in both directions.
-        let mut step_us = winner.lead_us;
-        if is_other_side {
-            let guess = (winner.uncertainty / 2).min(TIME_TOLERANCE);
-            step_us += step_us.signum() * i128::from(micros(guess));
-        }
+        let lead_us = reading.lead_us(self.offset_us);
+        let guess = (reading.rtt / 2).min(TIME_TOLERANCE);
+        let step_us = lead_us + lead_us.signum() * i128::from(micros(guess));
+        let step_ms = saturating_i64(step_us / 1_000);
+
         self.offset_us += step_us;
+        self.raise_seniority(now, reading.report.seniority.into());
+        self.shared_since = None;
+        self.disputes.clear();
 
-        // All gateways of a side must claim the same seniority, or they would break a tie differently.
-        let seniority = side_seniority(&votes, winner);
-        if seniority != self.seniority(now) {
-            self.seniority = seniority;
-            self.seniority_at = now;
+        // A suspended machine misses as much age as time. Its timestamps come from the peer's time, and are right.
+        let missed_ms = millis(self.seniority(now).age - old_age);
+        let error_ms = millis(AGE_ERROR + reading.rtt) + missed_ms / 8;
+        let was_suspended = missed_ms.cast_signed().abs_diff(step_ms) <= error_ms;
+
+        let mut wrong_after = self.time(now);
+        if !was_suspended {
+            wrong_after = wrong_after.min(MeshMs(old_ms.saturating_sub(millis(old_age))));
         }
-        if self.has_joined {
-            self.update_source(now);
-        }
-
-        is_other_side.then(|| saturating_i64(step_us / 1_000))
-    }
-
-    /// Raises a joined gateway's source to that of the time which it follows.
-    fn update_source(&mut self, now: MonoTime) {
-        let seniority = self.seniority(now);
-        let is_established = seniority.gateways > 1 || seniority.age_s >= ESTABLISHED_S;
-        self.source = if is_established {
-            Source::Mesh
-        } else {
-            self.best_source().max(Source::Alone)
-        };
-    }
-
-    /// Establishes this gateway's time as soon as a joined peer shares it, even if the peer's report does not say so yet.
-    /// Otherwise, the first gateway to learn that its time is shared would outvote any majority.
-    ///
-    /// Peers that only agree with each other must say so themselves: they may never have met, and be about to adopt this
-    /// gateway's time.
-    fn establish_shared_time(&mut self) {
-        if !self.has_joined {
-            return;
-        }
-
-        for reading in self.readings.values_mut() {
-            if reading.has_joined && reading.agrees_with(self.offset_us) {
-                reading.report.source = Source::Mesh;
-                self.source = Source::Mesh;
-            }
+        Verdict::Steps {
+            step_ms,
+            wrong_after,
         }
     }
 
-    fn voters(&self) -> impl Iterator<Item = &Reading> {
-        self.readings.values().filter(|reading| reading.has_vote)
-    }
+    /// Cancels drift by moving to the median of the gateways that share this time, and notes how long they have done so.
+    pub(crate) fn maintain(&mut self, now: MonoTime) {
+        self.readings.retain(|_, reading| reading.is_valid(now));
+        self.disputes
+            .retain(|peer, _| self.readings.contains_key(peer));
 
-    fn best_source(&self) -> Source {
-        let sources = self.voters().map(|reading| reading.report.source);
-        sources.fold(self.source, Ord::max)
-    }
-
-    /// Returns the votes of the gateways that have the best source. There is at least one.
-    fn votes(&self, now: MonoTime, best_source: Source) -> Vec<Vote> {
-        let mut votes = Vec::with_capacity(self.readings.len() + 1);
-        for reading in self.voters() {
-            if reading.report.source == best_source {
-                votes.push(Vote {
-                    lead_us: reading.lead_us(self.offset_us),
-                    seniority: reading.report.seniority,
-                    uncertainty: reading.rtt,
-                });
-            }
+        let mut leads_us = vec![0];
+        for reading in self.readings.values() {
+            let lead_us = reading.lead_us(self.offset_us);
+            leads_us.extend(is_within_tolerance(lead_us).then_some(lead_us));
         }
+        leads_us.sort_unstable();
+        self.offset_us += leads_us[leads_us.len() / 2];
 
-        let abstains = mutant::is_active("median-without-self") && !votes.is_empty();
-        if self.source == best_source && !abstains {
-            votes.push(Vote {
-                lead_us: self.reported_offset_us() - self.offset_us,
-                seniority: self.seniority(now),
-                uncertainty: Duration::ZERO,
-            });
-        }
-        votes
-    }
-
-    fn reported_offset_us(&self) -> i128 {
-        if self.has_joined {
-            self.offset_us
-        } else {
-            self.proposed_offset_us
+        if leads_us.len() == 1 {
+            self.shared_since = None;
+        } else if now.since(*self.shared_since.get_or_insert(now)) >= ESTABLISHED_AFTER {
+            self.seniority.is_established = true;
         }
     }
 
     fn seniority(&self, now: MonoTime) -> Seniority {
-        let elapsed_s = u32::try_from(now.since(self.seniority_at).as_secs()).unwrap_or(u32::MAX);
         Seniority {
-            age_s: self.seniority.age_s.saturating_add(elapsed_s),
+            age: self.seniority.age + now.since(self.seniority_at),
             ..self.seniority
+        }
+    }
+
+    /// Raises each part of the seniority to at least that of `other`.
+    fn raise_seniority(&mut self, now: MonoTime, other: Seniority) {
+        self.seniority.age = self.seniority(now).age.max(other.age);
+        self.seniority.is_established |= other.is_established;
+        self.seniority_at = now;
+    }
+
+    /// Makes this time older than `rival` by at least `margin`, unless it wins anyway by being established.
+    fn outrank(&mut self, now: MonoTime, mut rival: Seniority, margin: Duration) {
+        rival.age += margin;
+        if rival > self.seniority(now) {
+            self.raise_seniority(now, rival);
         }
     }
 }
@@ -347,9 +355,9 @@ impl MeshClock {
 
     /// Returns how far `wall` is ahead of the median wall clock, or `None` if no peer has a recent reading.
     pub(crate) fn wall_ahead_ms(&self, now: MonoTime, wall: WallMs) -> Option<i64> {
-        let peers = self.readings.iter().filter(|(_, reading)| reading.has_vote);
+        let peers = self.readings.keys();
         let mut leads_ms: Vec<i64> = peers
-            .filter_map(|(peer, _)| self.peer_wall_ahead_ms(now, wall, *peer))
+            .filter_map(|peer| self.peer_wall_ahead_ms(now, wall, *peer))
             .collect();
         if leads_ms.is_empty() {
             return None;
@@ -363,43 +371,6 @@ impl MeshClock {
         let median_ms = middle.iter().min_by_key(|ms| ms.abs_diff(mesh_lead_ms))?;
         Some(median_ms.saturating_neg())
     }
-}
-
-/// Returns the median of at least one vote. Of two middle votes, the more senior wins, and otherwise the later one,
-/// because a step forward never forces a gateway to discard its replica.
-fn median(votes: &mut [Vote], source: Source) -> Vote {
-    votes.sort_unstable();
-    if mutant::is_active("follows-latest-clock") {
-        return votes[votes.len() - 1];
-    }
-
-    let earlier = votes[(votes.len() - 1) / 2];
-    let later = votes[votes.len() / 2];
-
-    // Underestimating the downtime since a state file was saved does no harm, but overestimating it expires coverage.
-    if source == Source::File || side_seniority(votes, earlier) > side_seniority(votes, later) {
-        earlier
-    } else {
-        later
-    }
-}
-
-/// Returns the seniority of the gateways that share a `member`'s time. It is the highest that any of them claims, because
-/// the other claims are merely out of date.
-fn side_seniority(votes: &[Vote], member: Vote) -> Seniority {
-    let side = votes
-        .iter()
-        .filter(|vote| is_within_tolerance(vote.lead_us - member.lead_us));
-
-    let mut seniority = Seniority {
-        gateways: u16::try_from(side.clone().count()).unwrap_or(u16::MAX),
-        age_s: 0,
-    };
-    for vote in side {
-        seniority.gateways = seniority.gateways.max(vote.seniority.gateways);
-        seniority.age_s = seniority.age_s.max(vote.seniority.age_s);
-    }
-    seniority
 }
 
 fn is_within_tolerance(difference_us: i128) -> bool {

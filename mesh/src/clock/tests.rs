@@ -1,7 +1,6 @@
 //! Runs clocks without nodes, which is fast enough for a month of drift.
 
 use super::*;
-use crate::time::millis;
 
 const START_MS: u64 = 1_764_000_000_000;
 const DAY_S: u64 = 24 * 3_600;
@@ -11,20 +10,13 @@ const ROUND_S: u64 = 4;
 struct Gateway {
     clock: MeshClock,
     drift_ppm: i64,
-    /// Replaces the name that follows from the gateway's index.
-    name: Option<&'static str>,
 }
 
 impl Gateway {
     fn joined(offset_ms: i64, drift_ppm: i64) -> Self {
         let wall = WallMs(START_MS.saturating_add_signed(offset_ms));
-        let mut clock = MeshClock::new(MonoTime::default(), wall);
-        clock.set_joined(MonoTime::default());
-        Self {
-            clock,
-            drift_ppm,
-            name: None,
-        }
+        let clock = MeshClock::new(MonoTime::default(), wall);
+        Self { clock, drift_ppm }
     }
 
     fn mono(&self, true_us: u64) -> MonoTime {
@@ -41,17 +33,23 @@ impl Gateway {
     }
 }
 
-/// Lets `clock` read the report of a joined gateway with this index and name.
+/// Lets `clock` read a peer's report. Returns whether it adopts that time.
 fn record(
     clock: &mut MeshClock,
-    (index, name): (usize, &str),
+    peer: usize,
     report: ClockReport,
-    now: MonoTime,
+    received_at: MonoTime,
     rtt: Duration,
-) {
-    let name = GatewayName::new(name).expect("a valid name");
-    let reading = Reading::new(name, true, report, now, rtt);
-    clock.record(ReplicaId::new(START_MS, index as u128), reading);
+) -> bool {
+    let reading = Reading {
+        report,
+        received_at,
+        rtt,
+    };
+    matches!(
+        clock.record(ReplicaId(peer as u128), reading, None),
+        Verdict::Steps { .. }
+    )
 }
 
 /// Runs rounds of exchanges. `delay_ms` returns the one-way delay from one gateway to another, or `None` if they are not
@@ -73,13 +71,14 @@ fn run(
                 };
 
                 let sent_at = gateways[from].mono(now_us - back_ms * 1_000);
-                let report = gateways[from].clock.report(sent_at, WallMs(START_MS));
+                let report =
+                    gateways[from]
+                        .clock
+                        .report(sent_at, WallMs(START_MS), ReplicaId(to as u128));
                 let rtt = Duration::from_millis(there_ms + back_ms);
-                let own_name = format!("gw-{from}");
-                let name = gateways[from].name.unwrap_or(&own_name);
-                record(&mut gateways[to].clock, (from, name), report, now, rtt);
+                steps[to] += u32::from(record(&mut gateways[to].clock, from, report, now, rtt));
             }
-            steps[to] += u32::from(gateways[to].clock.follow_median(now).is_some());
+            gateways[to].clock.maintain(now);
         }
     }
     steps
@@ -129,82 +128,80 @@ fn one_broken_oscillator_does_not_pull_the_others_along() {
 }
 
 #[test]
-fn after_a_month_apart_only_the_smaller_side_steps_and_only_once() {
-    for drift_ppm in [-100, 100] {
+fn after_a_month_apart_only_the_slower_side_steps_and_only_once() {
+    for (drift_ppm, expected) in [(-100, [0, 0, 0, 1, 1]), (100, [1, 1, 1, 0, 0])] {
         let drifts_ppm = [0, 0, 0, drift_ppm, drift_ppm];
         let mut gateways = drifts_ppm.map(|drift_ppm| Gateway::joined(0, drift_ppm));
-        run(&mut gateways, 4..60, |_, _| Some(1));
+        run(&mut gateways, 4..80, |_, _| Some(1));
 
-        // Each side only hears itself before they meet again.
         let healed_s = 30 * DAY_S;
-        let partitioned = |from, to| ((from < 3) == (to < 3)).then_some(1);
-        run(&mut gateways, healed_s - 60..healed_s, partitioned);
         let steps = run(&mut gateways, healed_s..healed_s + 60, |_, _| Some(1));
-
-        assert_eq!(steps, [0, 0, 0, 1, 1]);
-        assert!(gateways[4].error_ms(healed_s + 60).abs() <= 3);
+        assert_eq!(steps, expected);
     }
 }
 
 #[test]
-fn a_majority_keeps_its_time_before_it_has_learnt_that_it_shares_it() {
-    // Gateway 2 has shared its time with gateway 3, which is gone.
-    let mut gateways = [0, 0, 60_000, 60_000].map(|offset_ms| Gateway::joined(offset_ms, 0));
-    run(&mut gateways[2..], 4..8, |_, _| Some(1));
+fn equally_old_times_become_one_even_over_a_slow_link() {
+    for delay_ms in [1, 150, 900] {
+        let mut gateways = [0, -60_000, 60_000].map(|offset_ms| Gateway::joined(offset_ms, 0));
 
-    let steps = run(&mut gateways[..3], 20..60, |_, _| Some(1));
+        run(&mut gateways, 4..60, |_, _| Some(delay_ms));
 
-    assert_eq!(steps, [0, 0, 1]);
+        let errors_ms = gateways.map(|gateway| gateway.error_ms(60));
+        let is_equal = |error_ms: &i64| error_ms.abs_diff(errors_ms[0]) <= delay_ms;
+        assert!(errors_ms.iter().all(is_equal), "{errors_ms:?}");
+    }
 }
 
 #[test]
-fn lone_gateways_that_never_met_do_not_outvote_an_established_time() {
-    // Gateway 0 has shared its time with gateway 3, which is gone. The others have the same wrong clock.
-    let mut gateways = [0, -60_000, -60_000, 0].map(|offset_ms| Gateway::joined(offset_ms, 0));
-    run(&mut gateways, 4..8, |from, to| {
-        (from % 3 == 0 && to % 3 == 0).then_some(1)
-    });
+fn a_suspended_machine_keeps_its_timestamps() {
+    let peer = Gateway::joined(0, 0).clock;
+    let report = peer.report(MonoTime::from_ms(900_000), WallMs(0), ReplicaId(0));
+    let received_at = MonoTime::from_ms(100_000);
+    let reading = Reading {
+        report,
+        received_at,
+        rtt: Duration::ZERO,
+    };
 
-    let only_with_gateway_0 = |from, to| (from == 0 || to == 0).then_some(1);
-    let steps = run(&mut gateways[..3], 20..60, only_with_gateway_0);
-
-    assert_eq!(steps, [0, 1, 1]);
-    assert!(gateways[0].error_ms(60).abs() <= 3);
-}
-
-#[test]
-fn gateways_with_the_same_name_have_a_vote_each() {
-    let mut gateways = [0, 0, 0, 60_000, 60_000].map(|offset_ms| Gateway {
-        name: Some("gateway"),
-        ..Gateway::joined(offset_ms, 0)
-    });
-    let partitioned = |from, to| ((from < 3) == (to < 3)).then_some(1);
-    run(&mut gateways, 4..60, partitioned);
-
-    let steps = run(&mut gateways, 60..120, |_, _| Some(1));
-
-    assert_eq!(steps, [0, 0, 0, 1, 1]);
-}
-
-#[test]
-fn an_adopted_time_is_exact_over_a_distant_but_symmetric_link() {
-    let mut gateways = [0, 0, 0, -60_000, 60_000].map(|offset_ms| Gateway::joined(offset_ms, 0));
-
-    run(&mut gateways, 4..60, |_, _| Some(150));
-
-    assert!(
-        gateways
-            .iter()
-            .all(|gateway| gateway.error_ms(60).abs() <= 1)
+    let verdict = Gateway::joined(0, 0)
+        .clock
+        .record(ReplicaId(1), reading, None);
+    let wrong_after = MeshMs(report.time_ms);
+    assert_eq!(
+        verdict,
+        Verdict::Steps {
+            step_ms: 800_000,
+            wrong_after
+        }
     );
+}
+
+/// Gateways of 0.1.0 keep their time if they are the majority, however young it is.
+#[test]
+fn a_peer_that_never_gives_way_is_followed_at_last() {
+    let mut clock = Gateway::joined(0, 0).clock;
+
+    let adopted_s = (600..630).find(|second| {
+        let report = ClockReport {
+            time_ms: second * 1_000,
+            source: Source::Mesh,
+            ..ClockReport::default()
+        };
+        let now = MonoTime::from_ms(second * 1_000);
+        record(&mut clock, 1, report, now, Duration::ZERO)
+    });
+    assert_eq!(adopted_s, Some(610));
 }
 
 #[test]
 fn wall_clocks_are_compared_only_as_far_as_the_round_trip_allows() {
     let now = MonoTime::default();
-    let peer = Gateway::joined(0, 0).clock.report(now, WallMs(START_MS));
+    let peer = Gateway::joined(0, 0)
+        .clock
+        .report(now, WallMs(START_MS), ReplicaId(0));
     let mut clock = Gateway::joined(0, 0).clock;
-    record(&mut clock, (1, "gw-1"), peer, now, Duration::from_secs(1));
+    record(&mut clock, 1, peer, now, Duration::from_secs(1));
 
     let ahead_ms = |now, wall_ms| clock.wall_ahead_ms(now, WallMs(wall_ms));
     assert_eq!(ahead_ms(now, START_MS + 900), Some(0));

@@ -37,8 +37,8 @@ use covey_crdt::table::Table;
 use covey_crdt::timestamp::{Hlc, LruRank, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+pub(crate) use self::transfer::can_hand_off;
 use self::transfer::{Exports, Fetches};
-pub(crate) use self::transfer::{can_hand_off, decline};
 use crate::context::Context;
 use crate::limits::{
     CONFLICT_BACKOFF, CONFLICT_DOUBLINGS, EXCHANGE_PERIOD, FEED_REPORT_TTL, FEED_STARTS_MAX,

@@ -516,7 +516,7 @@ fn start_export(ctx: &mut Context, logs: &Logs, to: ReplicaId, key: &StateKey, i
 }
 
 /// Declines a transfer by sending an empty chunk.
-pub(crate) fn decline(ctx: &mut Context, to: ReplicaId, request: &TransferRequest) {
+fn decline(ctx: &mut Context, to: ReplicaId, request: &TransferRequest) {
     send_chunk(ctx, to, request, &[], 0);
 }
 

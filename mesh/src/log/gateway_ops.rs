@@ -232,9 +232,8 @@ impl Logs {
         self.content.stop_waiting(writer);
         self.observe_timestamp(timestamp);
 
-        // A restored command keeps the time at which the operator gave it, which says nothing about replication lag.
-        let is_restored =
-            matches!(received.op, Op::Worker(_)) && timestamp.hlc.ms() < writer.started_ms();
+        // A restored command or stored response keeps its original time, which says nothing about replication lag.
+        let is_restored = ctx.is_old(timestamp) && received.op.is_essential();
         let age_ms = ctx.time.0.saturating_sub(timestamp.hlc.ms());
         ctx.record_event(MeshEvent::Applied {
             delay_ms: if is_restored { 0 } else { age_ms },

@@ -33,11 +33,12 @@ use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde_bytes::ByteBuf;
 
 use self::pace::{Advertised, Pace};
+use self::saved::SavedTimes;
 pub use self::saved::{MalformedSection, Restore, Save, convert_format_1};
 use crate::class::Class;
-use crate::clock::{MeshClock, Reading};
+use crate::clock::{MeshClock, Reading, Verdict};
 use crate::context::Context;
-use crate::feeds::{Feeds, can_hand_off, decline};
+use crate::feeds::{Feeds, can_hand_off};
 use crate::input::{Input, Link, Local, Member};
 use crate::limits::{
     ALL_FEEDS_PERIOD, EXPIRY_PERIOD, FEEDS_PER_FRAME, MAINTENANCE_PERIOD, REPLICA_AHEAD_MAX,
@@ -53,7 +54,7 @@ use crate::observe::observer::Observer;
 use crate::observe::pages;
 use crate::output::{NewReplicaId, Output};
 use crate::phase::Phase;
-use crate::repair::{Repair, SavedState};
+use crate::repair::Repair;
 use crate::reports::inspection::{Page, Query};
 use crate::reports::seeds::SeedView;
 use crate::reports::status::{LinkQuality, Status};
@@ -66,8 +67,8 @@ use crate::wire::{
     ContentReply, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, PullEnd,
 };
 use crate::workers::Workers;
-use crate::workers::idle_placements::expire_idle;
-use crate::workers::saved_commands::SavedCommands;
+use crate::workers::idle_placements::{expire_idle, expires_in_step};
+use crate::workers::salvage::Salvage;
 use crate::workers::unlisted::Unlisted;
 
 /// How far two monotonic clocks can drift apart while a peer holds an echo.
@@ -94,8 +95,12 @@ pub struct Node {
     pub(crate) loads: Loads,
     /// Converts local events about workers into ops.
     pub(crate) workers: Workers,
-    /// Operators' commands from a state file or a discarded replica.
-    commands: SavedCommands,
+    /// The operators' commands and stored responses that the replica may have lost.
+    salvage: Salvage,
+    /// The times of the state files that the node started from.
+    saved: Option<SavedTimes>,
+    /// Whether the replica has to be discarded, because mesh time has stepped back.
+    is_replica_ahead: bool,
     /// Removes the workers that are gone.
     unlisted: Unlisted,
     /// The summaries that gateways send each other for dashboards.
@@ -127,7 +132,9 @@ impl Node {
             feeds: Feeds::default(),
             loads: Loads::default(),
             workers: Workers::default(),
-            commands: SavedCommands::default(),
+            salvage: Salvage::default(),
+            saved: None,
+            is_replica_ahead: false,
             unlisted: Unlisted::default(),
             observer: Observer::default(),
             pace: Pace::default(),
@@ -178,7 +185,6 @@ impl Node {
 
         self.set_time(now, wall);
         self.pace.advance(&self.ctx);
-        let withheld_state = self.repair.withholds_state();
 
         // Trim before handling the input, so that this turn's ops are retained at least until the next turn.
         if self.next_maintenance_at <= now {
@@ -188,14 +194,6 @@ impl Node {
         // Any step can halt the node.
         self.on_input(input);
         let ran_maintenance = !self.ctx.is_halted && self.run_timers();
-
-        if !self.ctx.is_halted {
-            self.repair
-                .check_saved_state(&mut self.ctx, &self.logs, &self.members);
-            if withheld_state && !self.repair.withholds_state() {
-                self.start_pushing();
-            }
-        }
 
         self.finish_turn();
         self.update_pace(ran_maintenance);
@@ -285,10 +283,9 @@ impl Node {
 
     /// Switches to a new replica ID in response to [`Output::NewReplicaId`]. The host must close all links first.
     ///
-    /// The node keeps its replica, except after [`NewReplicaId::ClockStepped`] and
-    /// [`NewReplicaId::SavedStateOutdated`].
+    /// The node keeps its replica, except after [`NewReplicaId::ClockStepped`].
     pub fn adopt_replica_id(&mut self, replica_id: ReplicaId, now: MonoTime, wall: WallMs) {
-        let discard_replica = self.repair.saved.is_outdated();
+        let discard_replica = std::mem::take(&mut self.is_replica_ahead);
 
         let peers: Vec<_> = self.members.peers.keys().copied().collect();
         for peer in peers {
@@ -315,24 +312,34 @@ impl Node {
         self.ctx.wall = wall;
     }
 
-    /// Moves mesh time to the median of the gateways' times (P7), and tells the host.
-    fn follow_mesh_time(&mut self) {
-        let step_ms = self.clock.follow_median(self.ctx.now);
+    /// Tells the host and all components the mesh time, after the clock was adjusted.
+    fn announce_time(&mut self) {
         self.ctx.time = self.clock.time(self.ctx.now);
         self.ctx.output(Output::Time(self.ctx.time));
+    }
 
-        if let Some(step_ms) = step_ms {
-            self.ctx.record_event(MeshEvent::TimeAdopted { step_ms });
-        }
+    /// Moves the replica's commands along with a step of mesh time. If the replica is then in the future, the node starts
+    /// over with the peers' state, and adds what traffic cannot restore.
+    fn on_time_step(&mut self, step_ms: i64, wrong_after: MeshMs) {
+        self.announce_time();
+        self.ctx.record_event(MeshEvent::TimeAdopted { step_ms });
 
-        // Timestamps never decrease, so after a large step back all new ops would be dated in the future, and no peer
-        // would accept them. Start over with the peers' state instead (R8).
+        let replica = &self.logs.replica;
+        let mut loses_coverage = expires_in_step(&self.ctx, replica, &self.config, step_ms);
+        self.salvage.add_stepped(replica, step_ms, wrong_after);
+
+        // Timestamps never decrease, so after a large step back no peer would accept this gateway's ops (R8).
         let ahead_ms = self.logs.clock().ms().saturating_sub(self.ctx.time.0);
         if ahead_ms > millis(REPLICA_AHEAD_MAX) && !mutant::is_active("step-back-ignored") {
-            self.commands.add_replica(&self.logs.replica);
-            self.commands.shift_times(step_ms.unwrap_or(0));
-            self.repair.saved = SavedState::Outdated;
+            loses_coverage = replica
+                .holders()
+                .any(|(_, keyspace, placed)| keyspace.is_kv_cache() && placed.blocks() > 0);
+            self.is_replica_ahead = true;
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
+        }
+
+        if loses_coverage {
+            self.ctx.record_event(MeshEvent::CoverageLost);
         }
     }
 
@@ -430,15 +437,6 @@ impl Node {
         self.workers.has_left = true;
         for peer in self.members.accepted() {
             self.send_exchange(peer);
-        }
-    }
-
-    /// Starts pushing to the peers that connected while this node withheld its state (P13).
-    fn start_pushing(&mut self) {
-        for (replica_id, peer) in &self.members.peers {
-            if peer.has_accepted_us {
-                self.logs.start_pushing_to(self.ctx.now, *replica_id);
-            }
         }
     }
 
@@ -568,10 +566,9 @@ impl Node {
 
     /// Runs each component's periodic work: retries, timeouts, feed ownership and expiry.
     fn maintain(&mut self) {
-        self.follow_mesh_time();
-        if self.ctx.is_halted {
-            return;
-        }
+        self.clock.maintain(self.ctx.now);
+        self.announce_time();
+        self.salvage.is_due = true;
 
         self.logs.apply_all_held(&mut self.ctx);
         self.request_missing();
@@ -589,9 +586,6 @@ impl Node {
             self.repair.is_partial = false;
         }
         self.repair.maintain(ctx, logs, members);
-        if members.has_accepted_any_peer {
-            self.commands.recheck();
-        }
 
         let is_ready = self.repair.has_joined() && !self.workers.has_left;
         self.feeds
@@ -652,10 +646,11 @@ impl Node {
     fn finish_turn(&mut self) {
         let Self { ctx, logs, .. } = self;
 
+        self.salvage.add_superseded(&mut logs.replica);
         if self.repair.has_joined() && !self.workers.has_left {
             self.feeds.publish_cache_clears(ctx, logs);
-            self.commands
-                .restore(ctx, logs, &mut self.workers, self.repair.has_copied_peer);
+            let saved_at = self.saved.map(|saved| saved.saved_at);
+            self.salvage.restore(ctx, logs, &mut self.workers, saved_at);
         }
 
         logs.emit_changes(ctx);
@@ -681,7 +676,6 @@ impl Node {
         // A node that has just joined can act as a donor. Tell the joining peers right away, because donors are scarce
         // while a large mesh starts up.
         if self.last_phase == Phase::Joining {
-            self.clock.set_joined(self.ctx.now);
             self.members.exchange_with_joining(self.ctx.now);
         }
 
@@ -897,14 +891,6 @@ impl Node {
             // Already handled by `on_received`.
             Message::Exchange(_) | Message::OtherCluster(_) | Message::MeshFull(_) => {}
 
-            // Our ops may build on outdated saved state (P13). The peer will ask again.
-            Message::Pull(_) if repair.withholds_state() => {
-                ctx.send(from, Class::Repair, &Message::PullEnd(PullEnd::default()));
-            }
-            Message::TransferRequest(request) if repair.withholds_state() => {
-                decline(ctx, from, &request)
-            }
-
             Message::Ops(frame) => self.on_ops(from, Class::Push, *frame),
             Message::PulledOps(frame) => self.on_ops(from, Class::Repair, *frame),
             Message::Pull(pull) => {
@@ -931,12 +917,7 @@ impl Node {
                     ctx.reject_frame_at(from, error.offset);
                 }
             }
-            Message::RepairReply(reply) => {
-                repair.on_reply(ctx, logs, members, from, &reply);
-                if repair.saved.is_outdated() {
-                    self.commands.add_replica(&logs.replica);
-                }
-            }
+            Message::RepairReply(reply) => repair.on_reply(ctx, logs, members, from, &reply),
             Message::RepairDeferred(deferral) => {
                 repair.on_deferred(ctx, logs, members, from, &deferral);
             }
@@ -1054,7 +1035,7 @@ impl Node {
             name: self.config.name.to_string(),
             cluster: self.config.cluster.clone(),
             block_bytes: self.config.block_bytes,
-            clock: self.clock.report(now, self.ctx.wall),
+            clock: self.clock.report(now, self.ctx.wall, to),
             // Each side echoes the other's clock to measure the round trip. Zero is reserved for "nothing to echo".
             mono_us: now.us.max(1),
             echo_us: last_received.map_or(0, |last| last.mono_us),
@@ -1098,10 +1079,10 @@ impl Node {
             return self.ctx.reject_frame(from);
         }
 
-        if !self.accept_peer(from, name.clone(), zone, exchange.block_bytes) {
+        if !self.accept_peer(from, name, zone, exchange.block_bytes) {
             return;
         }
-        self.record_peer_clock(from, name, phase, exchange);
+        self.record_peer_clock(from, exchange);
         if self.ctx.is_halted {
             return;
         }
@@ -1134,9 +1115,7 @@ impl Node {
         // An echo of our clock proves that the peer received and accepted one of our exchanges.
         if exchange.echo_us > 0 {
             peer.has_accepted_us = true;
-            if !self.repair.withholds_state() {
-                self.logs.start_pushing_to(now, from);
-            }
+            self.logs.start_pushing_to(now, from);
         }
 
         // These fields determine whether the peer can own feeds. If they change, maintenance has to reassign owners.
@@ -1234,13 +1213,7 @@ impl Node {
     }
 
     /// Records the round-trip time and the peer's time from an exchange.
-    fn record_peer_clock(
-        &mut self,
-        from: ReplicaId,
-        name: GatewayName,
-        phase: Phase,
-        exchange: &Exchange,
-    ) {
+    fn record_peer_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
         let now = self.ctx.now;
         let Some(rtt) = round_trip(now, exchange) else {
             return;
@@ -1249,13 +1222,19 @@ impl Node {
             peer.rtt = Some(rtt);
         }
 
-        let has_joined = phase != Phase::Joining;
-        let reading = Reading::new(name, has_joined, exchange.clock, now, rtt);
-
-        // Taking the median for every exchange would be quadratic in the mesh size, so drift waits for maintenance.
-        let has_other_time = self.clock.record(from, reading);
-        if has_other_time {
-            self.follow_mesh_time();
+        let reading = Reading {
+            report: exchange.clock,
+            received_at: now,
+            rtt,
+        };
+        let usable = self.saved.and_then(|saved| saved.usable_times(&self.logs));
+        match self.clock.record(from, reading, usable) {
+            Verdict::Agrees => {}
+            Verdict::Prevails => self.members.schedule_exchange(from, now),
+            Verdict::Steps {
+                step_ms,
+                wrong_after,
+            } => self.on_time_step(step_ms, wrong_after),
         }
     }
 

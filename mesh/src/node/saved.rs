@@ -7,10 +7,10 @@
 //! Only the first section's version vector is certain to be covered by every section, so the new process adopts that
 //! one. Later positions become *targets*: the replica is *dirty* until its vector reaches them (P4). A clean replica's
 //! vector therefore still describes its state exactly (I1), and gateways that saved at different times reconcile as
-//! they would after a partition. A replica that would overwrite newer state is discarded instead (P13).
+//! they would after a partition.
 //!
-//! Operators' commands do not depend on all that. They are [restored](crate::workers::saved_commands) even if the replica
-//! is discarded, or if its coverage was hashed with another key.
+//! Operators' commands do not depend on all that. They are [restored](crate::workers::salvage) even if the coverage was
+//! hashed with another key.
 //!
 //! The new process continues the saved mesh time, advanced by the time that has passed on the wall clock.
 //!
@@ -20,6 +20,7 @@
 mod format_1;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use covey_crdt::codec::{decode_chunks, decode_reply, encode_chunks, encode_reply};
 use covey_crdt::id::{ReplicaId, WorkerId};
@@ -30,10 +31,11 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 pub use self::format_1::convert_format_1;
-use crate::limits::REPLICA_IDS_MAX;
+use crate::limits::{REPLICA_AHEAD_MAX, REPLICA_IDS_MAX};
+use crate::log::Logs;
 use crate::node::Node;
 use crate::output::Output;
-use crate::time::MonoTime;
+use crate::time::{MonoTime, millis};
 use crate::version_vector::{decode_positions, encode_positions};
 
 /// The on-disk form of a section. A golden file pins the layout.
@@ -60,6 +62,23 @@ impl SavedSection {
 
     fn decode(bytes: &[u8]) -> Result<Self, MalformedSection> {
         rmp_serde::from_slice(bytes).map_err(|_| MalformedSection)
+    }
+}
+
+/// The mesh times that matter about the state files that a node started from.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SavedTimes {
+    /// When the latest file was saved.
+    pub(super) saved_at: MeshMs,
+    /// When the saved coverage expires, or `None` if only commands were restored.
+    expires_at: Option<MeshMs>,
+}
+
+impl SavedTimes {
+    /// Returns the mesh times at which the saved coverage would be neither discarded (R8) nor expired.
+    pub(super) fn usable_times(self, logs: &Logs) -> Option<RangeInclusive<u64>> {
+        let earliest_ms = logs.clock().ms().saturating_sub(millis(REPLICA_AHEAD_MAX));
+        Some(earliest_ms..=self.expires_at?.0)
     }
 }
 
@@ -99,7 +118,7 @@ impl Node {
     /// an existing file may be more complete.
     #[must_use]
     pub fn start_save(&self) -> Option<Save> {
-        let is_complete = self.repair.has_joined() && !self.commands.has_unpublished();
+        let is_complete = self.repair.has_joined() && !self.salvage.has_unpublished();
         is_complete.then_some(Save {
             replica_id: self.ctx.replica_id,
             last_worker: None,
@@ -199,9 +218,15 @@ impl Node {
 
         self.resume(now, wall, &saved, &section.reply);
         self.merge_section(&section)?;
-        self.repair
-            .saved
-            .on_section(&vector, section.reply.newest());
+        if let Some(times) = &mut self.saved {
+            // A wall clock that went backwards is wrong, so a peer knows better how long ago the file was saved.
+            let ttl_ms = if wall.0 < saved.wall_ms {
+                u64::MAX
+            } else {
+                millis(self.config.placement_ttl)
+            };
+            times.expires_at = Some(MeshMs(times.saved_at.0.saturating_add(ttl_ms)));
+        }
 
         // Every saved position becomes a target, but only the first section's vector is safe to adopt.
         let first_vector = restore
@@ -227,7 +252,17 @@ impl Node {
         // A wall clock that went backwards counts as no time having passed.
         let downtime_ms = wall.0.saturating_sub(saved.wall_ms);
         let time = MeshMs(saved.time_ms.saturating_add(downtime_ms));
-        self.clock.resume_at(now, time);
+
+        // Of several files or sections, the latest counts, so that no saved timestamp is in the future.
+        if self.saved.is_none() || time > self.clock.time(now) {
+            self.clock.resume_at(now, time);
+        }
+        let times = self.saved.get_or_insert(SavedTimes {
+            saved_at: MeshMs(0),
+            expires_at: None,
+        });
+        times.saved_at = times.saved_at.max(MeshMs(saved.time_ms));
+
         self.set_time(now, wall);
         self.ctx.output(Output::Time(self.ctx.time));
 
@@ -238,7 +273,7 @@ impl Node {
         if let Some(timestamp) = reply.newest() {
             self.logs.observe_timestamp(timestamp);
         }
-        self.commands.add(reply.records());
+        self.salvage.add_saved(reply.records());
     }
 
     /// Merges a section's state into the replica.
@@ -250,7 +285,7 @@ impl Node {
 
         // Another file may have had a higher incarnation.
         let replica = &self.logs.replica;
-        let workers = section.reply.incarnations();
+        let workers = section.reply.records().iter();
         self.workers.record_restored(
             workers.filter_map(|(worker, _)| Some((worker, &replica.record(worker)?.incarnation))),
         );

@@ -18,6 +18,7 @@ mod fuzz;
 mod idle;
 mod joining;
 mod large;
+mod merges;
 mod peers;
 mod pending;
 mod repair;
@@ -25,7 +26,6 @@ mod replica_ids;
 mod replication;
 mod roles;
 mod saved_commands;
-mod saved_state;
 mod summaries;
 mod transfers;
 mod unlisted;
@@ -41,11 +41,11 @@ use covey_crdt::change::Change;
 use covey_crdt::codec::encode_op;
 use covey_crdt::hash::BlockHash;
 use covey_crdt::id::{BootId, GatewayName, Incarnation, ModelName, ReplicaId, WorkerId};
-use covey_crdt::keyspace::{HashKeyId, Keyspace, Unit};
+use covey_crdt::keyspace::{HashKeyId, Keyspace, RESPONSES_MODEL, Unit};
 use covey_crdt::op::Op;
 use covey_crdt::timestamp::WallMs;
 
-use super::{Node, NodeConfig};
+use super::{Node, NodeConfig, Restore};
 use crate::class::Class;
 use crate::input::{Input, Link, Local, MonoTime, PendingHashes};
 use crate::limits::Sizes;
@@ -454,16 +454,63 @@ impl Net {
 
     /// Makes a node publish a placement of `chain` on the test worker.
     pub(super) fn place(&mut self, nth: usize, chain: impl IntoIterator<Item = u64>) {
+        self.place_in(nth, keyspace(), chain);
+    }
+
+    /// Makes a node record that the test worker stores the response `id`.
+    pub(super) fn store_response(&mut self, nth: usize, id: u64) {
+        let model = ModelName::new(RESPONSES_MODEL).expect("a name");
+        let responses = Keyspace {
+            model,
+            ..(*keyspace()).clone()
+        };
+        self.place_in(nth, Arc::new(responses), [id]);
+    }
+
+    fn place_in(
+        &mut self,
+        nth: usize,
+        keyspace: Arc<Keyspace>,
+        chain: impl IntoIterator<Item = u64>,
+    ) {
         let incarnation = self.incarnation(nth);
         let chain: Vec<BlockHash> = chain.into_iter().map(BlockHash).collect();
         let place = Local::Placement {
             worker: worker(),
-            keyspace: keyspace(),
+            keyspace,
             incarnation,
             chain: chain.into(),
             prompt_blocks: 0,
         };
         self.input(nth, Input::Local(place));
+    }
+
+    /// Makes a node set the test worker's labels, and lets them spread.
+    pub(super) fn set_labels(&mut self, nth: usize, labels: &[&str]) {
+        let labels = labels.iter().map(|label| (*label).into()).collect();
+        let worker = worker();
+        self.input(nth, Input::Local(Local::Labelled { worker, labels }));
+        self.run(100);
+    }
+
+    /// Returns the test worker's labels, or `None` if the worker is unknown or removed.
+    pub(super) fn labels(&self, nth: usize) -> Option<String> {
+        let (_, record) = self.nodes[nth].replica().records().next()?;
+        let meta = record.meta.as_ref();
+        Some(meta.map(|meta| meta.labels.join(" ")).unwrap_or_default())
+    }
+
+    /// Returns a node's state file, which must fit in one section.
+    pub(super) fn save(&self, nth: usize) -> Vec<u8> {
+        let mut save = self.nodes[nth].start_save().expect("it has joined");
+        self.nodes[nth].save_section(&mut save).expect("a section")
+    }
+
+    pub(super) fn restore(&mut self, nth: usize, file: &[u8]) {
+        let now = self.now();
+        let wall = self.wall(nth);
+        let result = self.nodes[nth].restore_section(now, wall, &mut Restore::default(), file);
+        assert_eq!(result, Ok(()));
     }
 
     /// Returns how many ops node `nth` has applied from the log of node `writer`.

@@ -182,7 +182,6 @@ impl Repair {
             });
         }
 
-        let withholds_state = self.withholds_state();
         let donor = &mut self.donor;
         let ttl = members.get(receiver).map_or(PERMIT_IDLE_TIMEOUT, |peer| {
             peer.stall_timeout(PERMIT_IDLE_TIMEOUT)
@@ -193,7 +192,7 @@ impl Repair {
         let is_joining = members.get(receiver).and_then(Peer::phase) == Some(Phase::Joining);
         let permits_max = if is_joining { ctx.sizes.permits } else { 1 };
 
-        if withholds_state || !donor.try_admit(ctx.now, receiver, session, permits_max, ttl) {
+        if !donor.try_admit(ctx.now, receiver, session, permits_max, ttl) {
             return Err(RepairDeferred {
                 session,
                 retry_after_ms: millis(PERMIT_RETRY_DELAY),

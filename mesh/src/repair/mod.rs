@@ -4,7 +4,6 @@
 //! whatever differs. A node runs one session at a time. It starts one:
 //!
 //! - to *join* the mesh at startup (R7),
-//! - to check state that it restored from disk, if it joined alone (P13),
 //! - when ops that it missed were *trimmed* from a peer's log, or the block hashes that they refer to are gone,
 //! - when its digest differs from a peer's and pulling ops will not fix that, and
 //! - once a minute, with a random peer (P9).
@@ -23,7 +22,6 @@
 //! [`donor`] implements the other side of a session.
 
 mod donor;
-mod saved_state;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +34,6 @@ use covey_crdt::repair::MergeError;
 
 pub(crate) use self::donor::ByteBudget;
 use self::donor::Donor;
-pub(crate) use self::saved_state::SavedState;
 use self::session::Session;
 use crate::context::Context;
 use crate::limits::{
@@ -46,7 +43,6 @@ use crate::limits::{
 use crate::log::Logs;
 use crate::members::{Members, Peer};
 use crate::mesh_event::{AbortReason, MeshEvent, RepairReason};
-use crate::output::NewReplicaId;
 use crate::phase::Phase;
 use crate::time::{MonoTime, millis};
 use crate::version_vector::decode_positions;
@@ -67,8 +63,6 @@ pub(crate) struct Repair {
     has_joined: bool,
     /// Whether the node has begun to copy a peer's state, and has not completed any session yet.
     pub(crate) is_partial: bool,
-    /// Whether the node has completed a session under its current replica ID, and so knows all that a peer knew.
-    pub(crate) has_copied_peer: bool,
     /// When the node started looking for peers.
     pub(crate) started_at: MonoTime,
     /// When the node first saw that all its peers were joining too.
@@ -88,7 +82,6 @@ pub(crate) struct Repair {
     /// The donors that were too busy in the current search for a donor.
     busy_donors: BTreeSet<ReplicaId>,
     pub(crate) donor: Donor,
-    pub(crate) saved: SavedState,
 }
 
 impl Repair {
@@ -97,7 +90,6 @@ impl Repair {
         Self {
             has_joined: !expects_peers,
             is_partial: false,
-            has_copied_peer: false,
             started_at: now,
             all_joining_since: None,
             session: None,
@@ -109,7 +101,6 @@ impl Repair {
             trimmed_logs: BTreeMap::new(),
             busy_donors: BTreeSet::new(),
             donor: Donor::new(now),
-            saved: SavedState::default(),
         }
     }
 
@@ -128,27 +119,6 @@ impl Repair {
 
     pub(crate) const fn is_running(&self) -> bool {
         self.session.is_some()
-    }
-
-    /// Returns whether the node joined alone with saved state, and must not send ops or state until it has checked that
-    /// state (P13). A node that is still joining sends neither anyway.
-    pub(crate) const fn withholds_state(&self) -> bool {
-        self.has_joined && self.saved.is_unchecked()
-    }
-
-    /// Starts the session that a node with saved state skipped by joining alone, as soon as it has a peer (P13).
-    pub(crate) fn check_saved_state(&mut self, ctx: &mut Context, logs: &Logs, members: &Members) {
-        let is_due = self.withholds_state() && !self.is_running();
-        if !is_due || !members.peers.values().any(|peer| peer.has_accepted_us) {
-            return;
-        }
-
-        let donors = members.donors(ctx.now);
-        if self.saved.try_attempt(&donors)
-            && let Some(donor) = ctx.pick_random(&donors)
-        {
-            self.start(ctx, logs, donor, RepairReason::Bootstrap);
-        }
     }
 
     /// Starts a session with `donor`, unless one is already running.
@@ -233,12 +203,6 @@ impl Repair {
         }
 
         session.donor_vector.extend(vector_changes);
-        self.saved
-            .on_reply(&logs.replica, &reply, &session.donor_vector);
-        if self.saved.is_outdated() {
-            return ctx.request_replica_id(NewReplicaId::SavedStateOutdated, 0);
-        }
-
         let has_state = !reply.is_empty();
         match session.merge(ctx.now, logs, message, reply) {
             Ok(()) => {
@@ -333,9 +297,7 @@ impl Repair {
         debug_assert!(session.is_done());
         self.overdue_max = REPAIR_TIMEOUT;
         self.is_partial = false;
-        self.has_copied_peer = true;
         self.busy_donors.clear();
-        self.saved.on_session_done();
 
         // Remember the digest that was merged, so that the same mismatch does not start another session.
         if let Some(digest) = session.mismatched_digest
@@ -489,12 +451,11 @@ impl Repair {
         discard_replica: bool,
         expects_peers: bool,
     ) {
-        // Only a peer can reveal that a replica is outdated, so even a gateway without seeds waits for one then.
+        // Only a peer can make a gateway discard its replica, so even a gateway without seeds waits for one then.
         let expects_peers = expects_peers || discard_replica;
         let previous = std::mem::replace(self, Self::new(now, expects_peers));
 
         if !discard_replica {
-            self.saved = previous.saved;
             self.has_joined = previous.has_joined;
             self.is_partial = previous.is_partial;
             self.targets = previous.targets;

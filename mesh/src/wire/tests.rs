@@ -61,8 +61,11 @@ fn messages() -> Vec<(&'static str, Message)> {
         name: "gw-a".to_owned(),
         cluster: "prod".to_owned(),
         block_bytes: 256,
-        clock: MeshClock::new(MonoTime::default(), WallMs(1_764_000_000_000))
-            .report(MonoTime::from_ms(5_000), WallMs(1_764_000_003_000)),
+        clock: MeshClock::new(MonoTime::default(), WallMs(1_764_000_000_000)).report(
+            MonoTime::from_ms(5_000),
+            WallMs(1_764_000_003_000),
+            covey_crdt::id::ReplicaId(0),
+        ),
         mono_us: 5,
         echo_us: 6,
         held_us: 7,

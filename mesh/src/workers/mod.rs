@@ -13,8 +13,9 @@
 //! with equal version vectors may then differ until the next repair session. Such a worker is then treated like any
 //! other [unlisted](crate::workers::unlisted) one.
 
+mod commands;
 pub(crate) mod idle_placements;
-pub(crate) mod saved_commands;
+pub(crate) mod salvage;
 pub(crate) mod unlisted;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,6 +27,7 @@ use covey_crdt::keyspace::Keyspace;
 use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, WORKERS_MAX};
 use covey_crdt::mutant;
 use covey_crdt::op::{Op, Placement, WorkerUpdate};
+use covey_crdt::timestamp::Hlc;
 use covey_crdt::worker::{WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
@@ -112,15 +114,14 @@ impl Workers {
                 chain,
                 prompt_blocks,
             } => {
-                publish_placement(
-                    ctx,
-                    logs,
+                let placement = NewPlacement {
                     worker,
-                    &keyspace,
+                    keyspace,
                     incarnation,
-                    &chain,
                     prompt_blocks,
-                );
+                    backdated_to: None,
+                };
+                publish_placement(ctx, logs, placement, &chain);
             }
             Local::Probed {
                 worker,
@@ -306,24 +307,26 @@ fn publish_update(
     logs.publish(ctx, &Op::Worker(update));
 }
 
-/// Publishes that `worker` has cached `chain`. The placement is dropped if it would exceed a limit, or if the worker is
-/// gone or has restarted since `incarnation`.
-fn publish_placement(
-    ctx: &mut Context,
-    logs: &mut Logs,
+/// A placement that has yet to be published, without its chain.
+struct NewPlacement {
     worker: WorkerId,
-    keyspace: &Arc<Keyspace>,
+    keyspace: Arc<Keyspace>,
     incarnation: Incarnation,
-    chain: &[BlockHash],
     prompt_blocks: u32,
-) {
+    /// The original time of a placement that is being restored.
+    backdated_to: Option<Hlc>,
+}
+
+/// Publishes that a worker has cached `chain`. The placement is dropped if it would exceed a limit, or if the worker is
+/// gone or has restarted since its incarnation.
+fn publish_placement(ctx: &mut Context, logs: &mut Logs, new: NewPlacement, chain: &[BlockHash]) {
     if chain.is_empty() {
         return;
     }
-    let Some(record) = active_record(logs, &worker) else {
+    let Some(record) = active_record(logs, &new.worker) else {
         return report_dropped(ctx, DropReason::UnknownWorker);
     };
-    if record.incarnation != incarnation {
+    if record.incarnation != new.incarnation {
         return report_dropped(ctx, DropReason::Incarnation);
     }
 
@@ -331,8 +334,8 @@ fn publish_placement(
     // on arrival order.
     let other_keyspaces = logs
         .replica
-        .holders_in(&worker)
-        .filter(|(existing, _)| *existing != keyspace)
+        .holders_in(&new.worker)
+        .filter(|(existing, _)| **existing != new.keyspace)
         .count();
     if other_keyspaces >= KEYSPACES_PER_WORKER_MAX / 2 {
         return report_dropped(ctx, DropReason::Limit);
@@ -344,13 +347,15 @@ fn publish_placement(
         return report_dropped(ctx, DropReason::Limit);
     };
 
+    let mut timestamp = logs.next_timestamp(ctx);
+    timestamp.hlc = timestamp.hlc.min(new.backdated_to.unwrap_or(timestamp.hlc));
     let placement = Placement {
-        worker,
-        keyspace: Arc::clone(keyspace),
-        incarnation,
+        worker: new.worker,
+        keyspace: new.keyspace,
+        incarnation: new.incarnation,
         tip,
-        prompt_blocks: prompt_blocks.min(tip.depth),
-        timestamp: logs.next_timestamp(ctx),
+        prompt_blocks: new.prompt_blocks.min(tip.depth),
+        timestamp,
     };
     logs.publish(ctx, &Op::Placement(placement));
     logs.replica.release(pinned_chain);

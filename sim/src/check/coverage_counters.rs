@@ -81,6 +81,7 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Clean => "clean",
         MeshEvent::Dirty => "dirty",
         MeshEvent::TimeAdopted { .. } => "time-adopted",
+        MeshEvent::CoverageLost => "coverage-lost",
         MeshEvent::BootIdFlaps { .. } => "boot-id-flaps",
         MeshEvent::UnlistedRemoved { .. } => "unlisted-removed",
         MeshEvent::FeedApplied { .. } => "feed-applied",
@@ -101,7 +102,6 @@ pub const fn for_new_replica_id(reason: NewReplicaId) -> &'static str {
         NewReplicaId::Restored => "new-replica-id-restored",
         NewReplicaId::Cloned => "new-replica-id-cloned",
         NewReplicaId::BelowWatermark => "new-replica-id-below-watermark",
-        NewReplicaId::SavedStateOutdated => "new-replica-id-saved-state-outdated",
     }
 }
 
@@ -152,7 +152,7 @@ pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'stat
 
 /// Coverage counters that every batch of at least 300 seeds must hit.
 const REQUIRED: &str = "
-    applied blocked capacity-grew capacity-shrank clean time-adopted clock-far clock-frozen cloned cut dirty
+    applied blocked capacity-grew capacity-shrank clean time-adopted coverage-lost clock-far clock-frozen cloned cut dirty
     dropped-incarnation dropped-unknown-worker expiry-moved degrade flap frame-delayed generation-outrun generation-raised
     hash-collision heal held-for-clock inexact joined joint-start left-clock left-cut left-dead left-slow link-lost
     link-replaced link-timeout membership-wrong new-replica-id-below-watermark new-replica-id-clock-stepped new-replica-id-cloned

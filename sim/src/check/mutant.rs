@@ -70,9 +70,9 @@ pub const MUTANTS: &[Mutant] = &[
         description: "P6 off: a dirty replica waits without limit for ops that were lost with their writer",
     },
     Mutant {
-        name: "median-without-self",
-        found_by: FoundBy::Swarm(81),
-        description: "P7 off: a gateway has no vote in its own median, so it follows a single peer with a wrong time",
+        name: "superseded-state-dropped",
+        found_by: FoundBy::Swarm(1),
+        description: "drains and stored responses are lost with an incarnation, although their engine still runs",
     },
     Mutant {
         name: "late-probe-believed",
@@ -198,7 +198,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "follows-latest-clock",
         found_by: FoundBy::Swarm(135),
-        description: "P7 off: gateways follow the latest time instead of the median, so one fast clock ages all coverage",
+        description: "P7 off: gateways follow the latest time instead of the oldest, so one fast clock ages all coverage",
     },
     Mutant {
         name: "timestamps-before-joining",

@@ -134,6 +134,7 @@ fn line(event: &MeshEvent) -> Option<(Level, String)> {
                 "adopted the other gateways' mesh time, a step of {:+.1} s",
                 *step_ms as f64 / 1e3
             )),
+        MeshEvent::CoverageLost => Warn.line("the step to that mesh time has cost coverage; drains, added workers and stored responses are kept"),
 
         MeshEvent::BootIdFlaps { worker } => Warn.line(format!(
                 "worker {worker} appears to restart constantly, so its restarts are ignored: do two engines share its URL?"

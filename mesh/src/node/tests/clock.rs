@@ -6,7 +6,6 @@ use covey_crdt::hash::BlockHash;
 
 use super::*;
 use crate::mesh_event::AbortReason;
-use crate::node::Restore;
 
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 
@@ -49,31 +48,6 @@ fn place_on_each(net: &mut Net, sides: &[&[usize]]) {
     net.run(100);
 }
 
-fn save(net: &Net, nth: usize) -> Vec<u8> {
-    let mut save = net.nodes[nth].start_save().expect("it has joined");
-    net.nodes[nth].save_section(&mut save).expect("a section")
-}
-
-fn restore(net: &mut Net, nth: usize, section: &[u8]) {
-    let now = net.now();
-    let wall = net.wall(nth);
-    let restored = net.nodes[nth].restore_section(now, wall, &mut Restore::default(), section);
-    assert_eq!(restored, Ok(()));
-}
-
-fn label(net: &mut Net, nth: usize, text: &str) {
-    let labels = vec![Arc::from(text)];
-    let worker = worker();
-    net.input(nth, Input::Local(Local::Labelled { worker, labels }));
-    net.run(100);
-}
-
-fn labels(net: &Net, nth: usize) -> Vec<Arc<str>> {
-    let record = net.nodes[nth].replica().record(&worker());
-    let meta = record.and_then(|record| record.meta.clone());
-    meta.map_or(Vec::new(), |meta| meta.labels)
-}
-
 #[test]
 fn a_step_of_the_wall_clock_changes_nothing_but_is_reported() {
     for step_ms in [-YEAR_MS, -2_000, 300, YEAR_MS] {
@@ -114,44 +88,29 @@ fn a_gateway_with_a_wrong_clock_joins_as_soon_as_any_other() {
 }
 
 #[test]
-fn a_mesh_that_starts_together_takes_the_median_clock_whoever_meets_first() {
-    for offset_ms in [-YEAR_MS, YEAR_MS] {
-        let mut net = Net::new(&["a", "b"]);
-        let wrong = add_side(&mut net, 1, offset_ms)[0];
-        net.link(0, wrong);
-        net.run(400);
-        link_sides(&mut net, &[1], &[0, wrong]);
-        net.run(3_000);
-
-        assert!((0..3).all(|nth| error_ms(&net, nth).abs() <= 2));
-    }
-}
-
-#[test]
-fn the_smaller_side_adopts_the_larger_ones_time_and_only_once() {
-    for (smaller, larger) in [(1, 2), (2, 3)] {
+fn the_younger_side_gives_way_however_large_it_is_and_keeps_its_stored_responses() {
+    for (older, younger) in [(1, 2), (2, 3), (3, 1)] {
         for offset_ms in [-YEAR_MS, -20_000, 2_000, 20_000, YEAR_MS] {
-            // Being older does not help the smaller side.
             let mut net = Net::new(&[]);
-            let smaller = add_side(&mut net, smaller, offset_ms);
+            let older = add_side(&mut net, older, 0);
             net.run(10_000);
-            let larger = add_side(&mut net, larger, 0);
-            net.run(3_000);
-            place_on_each(&mut net, &[&smaller, &larger]);
+            let younger = add_side(&mut net, younger, offset_ms);
+            net.run(4_000);
+            place_on_each(&mut net, &[&older, &younger]);
+            net.store_response(younger[0], 99);
 
-            link_sides(&mut net, &smaller, &larger);
+            link_sides(&mut net, &younger, &older);
             net.run(10_000);
-            let is_in_sync = smaller.iter().all(|nth| net.is_equal(*nth, larger[0]));
-            assert!(is_in_sync, "{smaller:?}, {offset_ms}");
 
-            for &nth in &larger {
+            for &nth in &older {
                 assert_eq!((steps(&net, nth), error_ms(&net, nth)), (0, 0));
-                assert!(net.new_replica_ids[nth].is_empty() && net.blocks(nth) >= 1);
             }
-            for &nth in &smaller {
-                let discards = usize::from(offset_ms > 3_000);
-                assert_eq!(steps(&net, nth), 1, "{offset_ms}");
-                assert_eq!(net.new_replica_ids[nth].len(), discards, "{offset_ms}");
+            let is_lost = offset_ms > 3_000 || offset_ms == -YEAR_MS;
+            for &nth in &younger {
+                assert!(net.is_equal(nth, older[0]) && steps(&net, nth) == 1);
+                assert_eq!(net.blocks(nth), 3 - u64::from(is_lost), "{offset_ms}");
+                let reports = net.count(nth, |event| *event == MeshEvent::CoverageLost);
+                assert_eq!(reports, usize::from(is_lost), "{offset_ms}");
             }
         }
     }
@@ -161,8 +120,8 @@ fn the_smaller_side_adopts_the_larger_ones_time_and_only_once() {
 fn of_two_equal_sides_the_older_keeps_its_time_and_otherwise_the_later() {
     for gateways in [1, 2] {
         for (head_start_ms, offset_ms, expected_ms) in [
-            (2_000, YEAR_MS, 0),
-            (2_000, -YEAR_MS, 0),
+            (50, YEAR_MS, 0),
+            (50, -YEAR_MS, 0),
             (0, YEAR_MS, YEAR_MS),
             (0, -YEAR_MS, 0),
         ] {
@@ -184,48 +143,45 @@ fn of_two_equal_sides_the_older_keeps_its_time_and_otherwise_the_later() {
 }
 
 #[test]
-fn a_member_that_is_cut_off_with_a_lone_gateway_keeps_the_time_of_its_mesh() {
+fn an_older_lone_gateway_gives_way_to_any_member_of_a_mesh_even_with_a_newcomer_at_its_side() {
     let mut net = Net::new(&[]);
-    let lone = add_side(&mut net, 1, YEAR_MS)[0];
+    let lone = add_side(&mut net, 1, YEAR_MS);
     net.run(10_000);
     let mesh = add_side(&mut net, 2, 0);
-    net.run(3_000);
+    net.run(62_000);
     net.cut(mesh[0], mesh[1]);
-    net.run(6_000);
+    let newcomer = add_side(&mut net, 1, 0);
+    link_sides(&mut net, &newcomer, &lone);
+    net.run(10_000);
 
-    net.link(mesh[0], lone);
+    net.link(mesh[0], lone[0]);
     net.run(2_000);
 
-    assert_eq!(error_ms(&net, mesh[0]), 0);
-    assert!(error_ms(&net, lone).abs() <= 2);
+    assert_eq!(steps(&net, mesh[0]), 0);
+    assert!((0..4).all(|nth| error_ms(&net, nth).abs() <= 2));
 }
 
 #[test]
-fn a_discarded_replicas_labels_return_only_if_they_are_really_newer() {
-    for (last, expected) in [(0, "mesh"), (2, "until=@")] {
-        let mut net = Net::mesh(&["a", "b"]);
-        let lone = add_side(&mut net, 1, YEAR_MS);
-        net.run(4_000);
-        place_on_each(&mut net, &[&[0], &lone]);
-        let with_deadline = format!("until=@{}", YEAR_MS + 5_000);
-        for nth in [2 - last, last] {
-            label(
-                &mut net,
-                nth,
-                if nth == 0 { "mesh" } else { &with_deadline },
-            );
+fn the_command_that_is_really_later_wins_and_keeps_its_deadline() {
+    for offset_ms in [YEAR_MS, -YEAR_MS] {
+        for (last, expected_ms) in [(0, 1_000), (2, 5_000)] {
+            let mut net = Net::mesh(&["a", "b"]);
+            let lone = add_side(&mut net, 1, offset_ms);
+            net.run(4_000);
+            place_on_each(&mut net, &[&[0], &lone]);
+            for nth in [2 - last, last] {
+                let deadline_ms = if nth == 0 { 1_000 } else { 5_000 + offset_ms };
+                let deadline_ms = EPOCH_MS.saturating_add_signed(deadline_ms);
+                net.set_labels(nth, &[&format!("until=@{deadline_ms}")]);
+            }
+
+            link_sides(&mut net, &lone, &[0, 1]);
+            net.run(3_000);
+
+            let label = net.labels(1).expect("a record");
+            let deadline_ms: u64 = label["until=@".len()..].parse().expect("a time");
+            assert!(deadline_ms.abs_diff(EPOCH_MS + expected_ms) <= 3, "{label}");
         }
-
-        link_sides(&mut net, &lone, &[0, 1]);
-        net.run(3_000);
-
-        assert_eq!(net.new_replica_ids[2], [NewReplicaId::ClockStepped]);
-        // The step is only accurate to a few milliseconds.
-        let label = &labels(&net, 1)[0];
-        assert!(
-            label.starts_with(expected) && label.len() <= "until=@5000".len(),
-            "{label}"
-        );
     }
 }
 
@@ -237,11 +193,11 @@ fn one_state_file_sets_the_time_when_the_whole_mesh_restarts() {
     net.run(4_000);
     net.offsets_ms[0] = 0;
     place_on_each(&mut net, &[&old]);
-    let section = save(&net, 0);
+    let section = net.save(0);
     net.run(30_000);
 
     let new = add_side(&mut net, 3, 0);
-    restore(&mut net, new[0], &section);
+    net.restore(new[0], &section);
     net.run(8_000);
 
     for nth in new {
@@ -263,12 +219,12 @@ fn a_wrong_clock_that_starts_first_costs_no_coverage_when_the_whole_mesh_restart
         ] {
             let mut net = Net::mesh(&["a", "b"]);
             place_on_each(&mut net, &[&[0]]);
-            let section = save(&net, 0);
+            let section = net.save(0);
             net.run(5_000);
 
             let wrong = add_side(&mut net, 1, offset_ms);
             if has_file {
-                restore(&mut net, wrong[0], &section);
+                net.restore(wrong[0], &section);
             }
             net.run(10_000);
 
@@ -276,7 +232,7 @@ fn a_wrong_clock_that_starts_first_costs_no_coverage_when_the_whole_mesh_restart
             let mut healthy = Vec::new();
             for _ in 0..others {
                 let new = add_side(&mut net, 1, 0);
-                restore(&mut net, new[0], &section);
+                net.restore(new[0], &section);
                 link_sides(&mut net, &new, &wrong);
                 net.run(500);
                 link_sides(&mut net, &new, &healthy);
@@ -349,15 +305,16 @@ fn a_gateway_that_adopts_an_earlier_time_empties_the_read_index_until_it_has_joi
     assert_eq!(indexed(&net, 2), (1, 1, 1));
 }
 
-/// Returns two sides that are 5 s apart and share a single link, so that each keeps its majority. Node 3, on the later
-/// side, has published a placement.
+/// Returns two gateways with a slow link, which hides that node 1 is 5 s ahead. That node has published a placement.
 fn sides_that_keep_their_times() -> Net {
-    let mut net = Net::mesh(&["a", "b", "c"]);
-    let later = add_side(&mut net, 3, 5_000);
-    net.run(3_000);
-    place_on_each(&mut net, &[&later]);
+    let mut net = Net::new(&["a"]);
+    let later = add_side(&mut net, 1, 5_000);
+    net.run(4_000);
+    net.slow_ms.insert((1, 0, Class::Control), 5_000);
+    net.link(0, 1);
+    net.run(12_000);
     net.sent.clear();
-    net.link(0, 3);
+    place_on_each(&mut net, &[&later]);
     net
 }
 
@@ -366,16 +323,13 @@ fn an_op_from_the_future_waits_uncounted_and_is_not_pulled_again_p14() {
     let mut net = sides_that_keep_their_times();
     net.run(2_000);
 
-    assert_eq!((net.seq(0, 3), net.nodes[0].held_ops()), (0, 2));
+    assert_eq!((net.seq(0, 1), net.nodes[0].held_ops()), (0, 2));
     assert!(net.nodes[0].waits_for_clock());
-    let pulls = net
-        .sent
-        .iter()
-        .filter(|(from, _, message)| *from == 0 && matches!(message, Message::Pull(_)));
-    assert_eq!(pulls.count(), 1, "a held op is not requested again");
+    let mut messages = net.sent.iter().map(|(_, _, message)| message);
+    assert!(!messages.any(|message| matches!(message, Message::Pull(_))));
 
     net.run(5_000);
-    assert_eq!((net.seq(0, 3), net.nodes[0].held_ops()), (2, 0));
+    assert_eq!((net.seq(0, 1), net.nodes[0].held_ops()), (2, 0));
 }
 
 #[test]
@@ -383,7 +337,7 @@ fn state_from_the_future_is_not_merged_p14() {
     let mut net = sides_that_keep_their_times();
     net.run(100);
 
-    let donor = net.replica_id(3);
+    let donor = net.replica_id(1);
     let node = &mut net.nodes[0];
     let reason = crate::mesh_event::RepairReason::Periodic;
     node.repair.start(&mut node.ctx, &node.logs, donor, reason);

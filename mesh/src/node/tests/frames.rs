@@ -113,8 +113,11 @@ fn a_number_that_no_log_reaches_is_malformed() {
             ..Ops::default()
         })),
         Message::Exchange(Box::new(Exchange {
-            clock: MeshClock::new(MonoTime::default(), WallMs(1 << 60))
-                .report(MonoTime::default(), WallMs(0)),
+            clock: MeshClock::new(MonoTime::default(), WallMs(1 << 60)).report(
+                MonoTime::default(),
+                WallMs(0),
+                ReplicaId(0),
+            ),
             ..exchange()
         })),
     ] {

@@ -102,53 +102,30 @@ fn a_forced_incarnation_keeps_the_boot_id_but_not_the_capacity_r11() {
 
 /// Hazard: an operator drains a worker, and one of the gateways continues to send requests to it.
 #[test]
-fn labels_reach_all_gateways_and_end_with_the_engine() {
+fn labels_reach_all_gateways_and_only_a_drain_ends_with_the_engine() {
     let mut net = Net::mesh(&["a", "b"]);
-    let label = |text: &str| {
-        Input::Local(Local::Labelled {
-            worker: worker(),
-            labels: vec![text.into()],
-        })
-    };
-    net.input(0, label("early"));
+    net.set_labels(0, &["early"]);
+    let reason = DropReason::UnknownWorker;
     assert_eq!(
-        net.count(0, |event| *event
-            == MeshEvent::Dropped {
-                reason: DropReason::UnknownWorker
-            }),
+        net.count(0, |event| *event == MeshEvent::Dropped { reason }),
         1
     );
-    net.probe(0, "boot");
-    net.run(300);
-    net.input(0, label("first"));
-    net.input(1, label("last"));
-    net.run(300);
-    let labels = |net: &Net, nth: usize| {
-        let record = net.nodes[nth]
-            .replica()
-            .record(&worker())
-            .expect("a record");
-        record.meta.as_ref().map(|meta| {
-            meta.labels
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-        })
-    };
-    let last = Some(vec!["last".to_owned()]);
-    assert_eq!(
-        (labels(&net, 0), labels(&net, 1)),
-        (last.clone(), last.clone())
-    );
+
+    net.probe(0, "t");
+    net.set_labels(0, &["first"]);
+    net.set_labels(1, &["last", "drained"]);
+    let labels = |net: &Net| [0, 1].map(|nth| net.labels(nth).expect("a record"));
+    assert_eq!(labels(&net), ["last drained"; 2]);
+
     net.input(
         0,
         Input::Local(Local::RaiseIncarnation { worker: worker() }),
     );
     net.run(300);
-    assert_eq!(labels(&net, 1), last, "the engine continues");
+    assert_eq!(labels(&net), ["last drained"; 2], "the engine continues");
     net.probe(1, "restarted");
     net.run(300);
-    assert_eq!((labels(&net, 0), labels(&net, 1)), (None, None));
+    assert_eq!(labels(&net), ["last"; 2]);
 }
 
 #[test]

@@ -56,29 +56,18 @@ fn a_degraded_link_suspends_the_check_of_rate_limits_only_while_it_lasts() {
 }
 
 #[test]
-fn ops_from_the_future_fill_the_memory_only_without_the_limit() {
-    // Two sides start apart and then share a single link, so each keeps its own time.
-    let cut = |one, other, for_ms| Event {
-        at_ms: 0,
-        fault: Fault::Cut {
-            cut: Cut::Pair { one, other },
-            for_ms,
-        },
-    };
-    let cuts = [
-        cut(0, 2, 6_000),
-        cut(0, 3, 20_000),
-        cut(1, 2, 20_000),
-        cut(1, 3, 20_000),
-    ];
+fn early_ops_fill_the_memory_only_without_the_limit() {
+    // A gateway cannot apply its peer's pushes until it has copied the replica, which takes long.
     let mut plan = Plan {
-        nodes: 4,
-        offsets_ms: vec![0, 0, 3_600_000, 3_600_000],
+        nodes: 2,
+        starts_ms: vec![0, 8_000],
         ops_per_min: 120_000,
+        sessions: 2_000,
         faults_ms: 20_000,
-        events: cuts.into(),
         ..Plan::default()
     };
+    plan.sizes.reply_bytes = 1_000;
+    plan.sizes.repair_bytes_per_s = 4_000;
     plan.sizes.held_bytes = 4_096;
 
     let held_bytes = || {
@@ -88,7 +77,7 @@ fn ops_from_the_future_fill_the_memory_only_without_the_limit() {
         };
         let mut world = World::new(plan.clone(), options);
         world.run_to_end();
-        let (_, node, _) = world.running().next().expect("gw-0 is running");
+        let (_, node, _) = world.running().nth(1).expect("gw-1 is running");
         node.held_bytes()
     };
     let limited = held_bytes();
