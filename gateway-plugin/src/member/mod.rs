@@ -168,8 +168,8 @@ impl Member {
         self.workers.next_metrics_request().await
     }
 
-    /// Discards a worker's coverage and cache size on all gateways, but keeps its drain. Call this to apply a larger cache
-    /// size, or when an engine restarts and you report neither boot IDs nor token counters.
+    /// Discards a worker's coverage and cache size on all gateways, but keeps its drain and stored responses. Call this
+    /// to apply a larger cache size, or when an engine restarts and you report neither boot IDs nor token counters.
     ///
     /// Returns `false` if the mesh thread is busy.
     #[must_use]

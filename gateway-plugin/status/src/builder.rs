@@ -58,6 +58,7 @@ pub struct SnapshotBuilder {
     assessor: Assessor,
     network: NetworkMeter,
     worker_changes: events::WorkerChanges,
+    coverage_losses: events::CoverageLosses,
     /// When the replicas were last known to be in sync.
     converged_ms: Option<u64>,
 }
@@ -130,6 +131,9 @@ impl SnapshotBuilder {
             workers: input.workers,
         });
         let verdict = self.verdict_view(input.t_ms, &links);
+        let losses = self
+            .coverage_losses
+            .update(&gateways, &reporters, input.t_ms);
 
         let healths: Vec<HealthView> = gateways
             .iter()
@@ -148,6 +152,7 @@ impl SnapshotBuilder {
             .update(self.assessor.now_ms, &mut gateways, &has_fresh_report);
 
         let mut snapshot = self.assemble(input, verdict, network, gateways, workers);
+        snapshot.events.extend(losses);
         if !zones.is_empty() {
             let minute = self.assessor.traffic.results.sum(None, MINUTE_MS);
             snapshot.spillover_ratio = zones::spillover_ratio(&minute);

@@ -4,19 +4,22 @@
 //! its restarts. A *feed* is a worker's stream of KV events, which one gateway normally publishes to the mesh. A
 //! *repair* is an anti-entropy session, in which a gateway fetches missing state from a peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::status::Phase;
 use covey_mesh::subscriber::FeedHealth;
 
 use self::Level::{Bad, Info, Warn};
+use crate::reports::Reporter;
 use crate::text::{list, plural, sync_state};
 use crate::{
     EventView, FeedView, GatewayView, ListedWorker, MeshSnapshot, RepairView, Serving, Severity,
     Verdict, WorkerView,
 };
 
+/// The kind of problem by which a gateway reports lost coverage. It is no incident, because it needs no action.
+pub(crate) const COVERAGE_LOST: &str = "coverage_lost";
 /// Maximum number of feed events per snapshot. One extra event counts the rest.
 const FEED_EVENTS_MAX: usize = 8;
 /// Maximum number of link events per snapshot. Splitting 64 gateways in half changes 2,048 links.
@@ -94,6 +97,45 @@ impl WorkerChanges {
             workers_event(t_ms, Info, &removed, "removed"),
         ];
         events.into_iter().flatten().collect()
+    }
+}
+
+/// Detects the gateways that have lost coverage in a step of their mesh time. Each repeats its report for a minute.
+#[derive(Debug, Default)]
+pub(super) struct CoverageLosses {
+    /// The gateways whose current report has already been logged.
+    logged: BTreeSet<String>,
+}
+
+impl CoverageLosses {
+    /// Returns an event for each gateway that has begun to report a loss.
+    pub(super) fn update(
+        &mut self,
+        gateways: &[GatewayView],
+        reporters: &[Reporter<'_>],
+        t_ms: u64,
+    ) -> Vec<EventView> {
+        self.logged
+            .retain(|name| gateways.iter().any(|gateway| gateway.name == *name));
+
+        let mut events = Vec::new();
+        for &Reporter { name, stats, .. } in reporters {
+            let mut kinds = stats.problems.iter().map(|problem| &problem.kind);
+            if !kinds.any(|kind| kind == COVERAGE_LOST) {
+                self.logged.remove(name);
+            } else if self.logged.insert(name.to_owned()) {
+                events.push(EventView {
+                    t_ms,
+                    gateway: Some(name.to_owned()),
+                    kind: "repair".to_owned(),
+                    level: Warn.to_string(),
+                    text: format!(
+                        "{name} lost coverage when it adopted the mesh time of gateways that had started with another clock"
+                    ),
+                });
+            }
+        }
+        events
     }
 }
 

@@ -13,6 +13,7 @@ use covey_mesh::status::Status;
 use covey_router::{Instant, Router};
 
 use super::workers::WorkerProblems;
+use crate::events::COVERAGE_LOST;
 use crate::incident_kind::{IncidentKind, problem, worker_zone};
 
 /// How long a one-off event, such as a dropped update, keeps being reported as a problem.
@@ -25,6 +26,7 @@ pub struct LocalProblems {
     first_seen: BTreeMap<(String, String, Option<String>), Instant>,
     workers: WorkerProblems,
     lost_placements: RecentIncrease,
+    lost_coverage: RecentIncrease,
 }
 
 impl LocalProblems {
@@ -46,6 +48,13 @@ impl LocalProblems {
             router.link().dropped() + router.mesh_events().get(MeshEventKind::Dropped, "limit");
         if self.lost_placements.update(lost, now) {
             problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));
+        }
+        let losses = router.mesh_events().get(MeshEventKind::CoverageLost, "");
+        if self.lost_coverage.update(losses, now) {
+            problems.push(Problem {
+                kind: COVERAGE_LOST.into(),
+                ..Problem::default()
+            });
         }
 
         self.set_durations(&mut problems, now);
