@@ -2,84 +2,10 @@
 
 #![cfg(target_os = "linux")]
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
-use std::process::Command;
-
-use serde_json::{Value, json};
-
 use crate::kit::*;
 
 const HOUR_S: i64 = 3_600;
 const YEAR_S: i64 = 365 * 24 * HOUR_S;
-
-/// The wall clock of the gateways that are started through it.
-pub(crate) struct WallClock {
-    dir: tempfile::TempDir,
-    offset: File,
-}
-
-impl WallClock {
-    pub(crate) fn ahead_by(seconds: i64) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/kit/wall_clock.c");
-        let compiled = Command::new("cc")
-            .args(["-shared", "-fPIC", source, "-o"])
-            .arg(dir.path().join("wall_clock.so"))
-            .status();
-        assert!(compiled.expect("a C compiler").success());
-
-        let offset = File::create(dir.path().join("offset")).unwrap();
-        let clock = Self { dir, offset };
-        clock.set_ahead_by(seconds);
-        clock
-    }
-
-    fn set_ahead_by(&self, seconds: i64) {
-        self.offset.write_all_at(&seconds.to_ne_bytes(), 0).unwrap();
-    }
-
-    pub(crate) async fn start(&self, workers: &[FakeWorker], settings: &str) -> Process {
-        let mut command = covey(&[]);
-        command.env("LD_PRELOAD", self.dir.path().join("wall_clock.so"));
-        command.env("WALL_CLOCK_OFFSET_FILE", self.dir.path().join("offset"));
-
-        let settings = Process::settings("gateway", &urls(workers)).with(&[settings]);
-        Process::launch(command, &settings).await
-    }
-}
-
-/// A conversation that shares no prefix with any other.
-struct Conversation {
-    body: Value,
-    worker: String,
-}
-
-impl Conversation {
-    async fn start(gateway: &Process, topic: &str) -> Self {
-        let mut body = chat_body(&format!("{topic} ").repeat(2_000), false);
-        body["model"] = MODEL.into();
-        let worker = Self::send(gateway, &body).await;
-        Self { body, worker }
-    }
-
-    /// Sends the next turn, and returns whether it reached the worker that has the conversation cached.
-    async fn is_continued_by(&mut self, gateway: &Process) -> bool {
-        self.body["messages"].as_array_mut().unwrap().extend([
-            json!({"role": "assistant", "content": "hi"}),
-            json!({"role": "user", "content": "Go on."}),
-        ]);
-        Self::send(gateway, &self.body).await == self.worker
-    }
-
-    async fn send(gateway: &Process, body: &Value) -> String {
-        let response = gateway.chat(body).await;
-        assert_eq!(response.status(), 200);
-        let worker = header(&response, "x-covey-worker").to_owned();
-        response.bytes().await.unwrap();
-        worker
-    }
-}
 
 /// Starts conversations at every gateway, and continues each of them at every gateway.
 async fn assert_follow_ups_hit(gateways: &[&Process], round: &str) {

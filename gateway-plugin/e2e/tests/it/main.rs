@@ -42,6 +42,7 @@ mod kit;
 mod kubernetes;
 mod leaving;
 mod local_faults;
+mod merges;
 mod mesh;
 mod mesh_mode;
 #[path = "../../../examples/mesh_only.rs"]

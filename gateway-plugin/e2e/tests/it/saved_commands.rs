@@ -10,7 +10,6 @@ use covey_testbed::launch::Gateway;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::clocks::WallClock;
 use crate::kit::*;
 
 const SAVED: &str = "covey_state_saves_total{result=\"ok\"}";

@@ -205,7 +205,7 @@ fn workers_that_are(page: &Value, flag: &str) -> BTreeSet<String> {
         .collect()
 }
 
-fn command(program: &Path) -> Command {
+pub(super) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.env_clear();
     command

@@ -8,6 +8,7 @@
 mod agents;
 mod api;
 mod client;
+mod conversations;
 mod files;
 mod gateway;
 mod load;
@@ -15,11 +16,13 @@ pub(crate) mod mixed_fleet;
 mod process;
 mod served;
 mod wait;
+mod wall_clock;
 
 pub(crate) use covey_testbed::launch::{Child, Mesh, free_address, write_private};
 pub(crate) use covey_worker::scripted::*;
 pub(crate) use rustix::process::Signal;
 
 pub(crate) use self::{
-    agents::*, api::*, client::*, files::*, gateway::*, load::*, process::*, served::*, wait::*,
+    agents::*, api::*, client::*, conversations::*, files::*, gateway::*, load::*, process::*,
+    served::*, wait::*, wall_clock::*,
 };
