@@ -149,6 +149,7 @@ impl Router {
         };
         for worker in before.workers() {
             if !after.is_listed(worker.no()) {
+                worker.record_unlisted(self.clock.now());
                 announce(worker, false);
             }
         }

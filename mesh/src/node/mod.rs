@@ -593,10 +593,8 @@ impl Node {
 
         // Expiry deletes state on every gateway, so it requires a clean replica.
         let may_expire = is_ready && self.repair.phase() == Phase::Clean;
-        if may_expire {
-            self.unlisted
-                .remove_departed(ctx, logs, &self.loads, &mut self.workers);
-        }
+        self.unlisted
+            .remove_departed(ctx, logs, &self.loads, &mut self.workers, may_expire);
         if may_expire && self.next_expiry_at <= ctx.now {
             self.next_expiry_at = ctx.now + EXPIRY_PERIOD;
             expire_idle(ctx, logs, members, &self.config);

@@ -16,16 +16,14 @@ use covey_crdt::mutant;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{StoredKey, StoredOp};
 use covey_crdt::timestamp::Timestamp;
-use covey_crdt::worker::WorkerRecord;
 
 use crate::context::Context;
-use crate::input::counted_restarts;
 use crate::limits::{EXPIRY_PERIOD, UNLISTED_GRACE, WORKERS_KEPT};
 use crate::log::Logs;
 use crate::mesh_event::MeshEvent;
 use crate::soft_state::loads::Loads;
 use crate::time::{MonoTime, millis};
-use crate::workers::{Workers, publish_labels};
+use crate::workers::Workers;
 
 /// What this gateway knows about the workers that it does not list.
 #[derive(Clone, Debug, Default)]
@@ -81,7 +79,8 @@ impl Unlisted {
         });
     }
 
-    /// Removes the departed workers that nobody has listed for [`UNLISTED_GRACE`].
+    /// Removes the departed workers that nobody has listed for [`UNLISTED_GRACE`], or only follows the peers' lists
+    /// while `may_remove` is `false`.
     ///
     /// Every gateway that saw a departure does this, so that it does not depend on any one of them staying up.
     pub(crate) fn remove_departed(
@@ -90,6 +89,7 @@ impl Unlisted {
         logs: &mut Logs,
         loads: &Loads,
         workers: &mut Workers,
+        may_remove: bool,
     ) {
         // Gateways wait for different times, so that the first removal usually makes the others unnecessary.
         let stagger = Duration::from_millis(ctx.replica_id.0 as u64 % millis(EXPIRY_PERIOD));
@@ -97,12 +97,8 @@ impl Unlisted {
 
         self.departures.retain(|worker, departure| {
             let record = logs.replica.record(worker);
-            let Some(record) = record.filter(|record| record.incarnation == departure.incarnation)
-            else {
-                return false;
-            };
-
-            if loads.local.is_listed(worker) {
+            let is_same = record.is_some_and(|record| record.incarnation == departure.incarnation);
+            if !is_same || loads.local.is_listed(worker) {
                 return false;
             }
             if loads.is_listed(worker) {
@@ -110,12 +106,9 @@ impl Unlisted {
                 return true;
             }
 
-            if ctx.now.since(departure.last_listed_at) >= grace {
+            if may_remove && ctx.now.since(departure.last_listed_at) >= grace {
                 remove(ctx, logs, workers, worker);
                 return false;
-            }
-            if has_inheritable_labels(record) {
-                publish_labels(ctx, logs, worker.clone(), Vec::new());
             }
             true
         });
@@ -182,13 +175,6 @@ fn remove(ctx: &mut Context, logs: &mut Logs, workers: &mut Workers, worker: &Wo
     ctx.record_event(MeshEvent::UnlistedRemoved {
         worker: worker.clone(),
     });
-}
-
-/// Returns whether a new engine at the worker's address would inherit labels, such as a drain. Without a start time,
-/// the new engine would have the same boot ID.
-fn has_inheritable_labels(record: &WorkerRecord) -> bool {
-    let has_labels = (record.meta.as_ref()).is_some_and(|meta| !meta.labels.is_empty());
-    has_labels && counted_restarts(record.incarnation.boot_id.as_str()).is_some()
 }
 
 /// Returns the time of a worker's newest placement. Once its placements have expired, their watermark stands in for it.

@@ -102,7 +102,7 @@ impl World {
         let removal = Removal {
             gateway: slot,
             worker,
-            what: if removes_worker { "record" } else { "drain" },
+            is_drain_only: !removes_worker,
             dropped: self.slots[slot].worker_list.dropped.get(worker),
             listers: self.listers(worker).collect(),
             remaining_workers: node.replica().counts().workers,

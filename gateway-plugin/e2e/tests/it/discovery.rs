@@ -177,22 +177,23 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     sending.abort();
 }
 
-/// Hazard: without a start time, a new pod looks like the drained one whose address it got. The only gateway that saw
-/// the old pod leave crashes, and a gateway that never listed it keeps its record.
+/// Hazard: without a start time, an engine that DNS has dropped for a moment looks like a new pod at its address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_pod_at_a_departed_workers_address_inherits_no_drain() {
+async fn a_drain_outlasts_a_gap_in_dns_unless_a_new_engine_has_the_address() {
     let workers = FakeWorker::fleet(&[MODEL; 2]).await;
     let [pod, other] = &workers[..] else {
         panic!("two workers")
     };
     pod.state().start_time = "";
+    pod.state().generated_tokens = 1_000_000;
     let dns = Dns::start(&[pod, other]).await;
     let server = format!("dns_server = '{}'", dns.address);
     let service = "workers = [{ url = 'http://_http._tcp.engines.test', discover = 'srv' }]";
 
     let mesh = Mesh::new().unwrap();
     let bystander = gateway(&[other], &[&mesh.add_member("bystander")]).await;
-    let witness = Process::at(&[], &[&mesh.add_member("witness"), &server, service]).await;
+    let settings = [&mesh.add_member("witness"), &server, service, FAST_PROBES];
+    let witness = Process::at(&[], &settings).await;
     let id = covey::WorkerSpec::parse(&pod.url()).unwrap().id;
     let link = bystander.router().link();
     until("the pod has a record", || link.incarnation(&id).counter > 0).await;
@@ -202,20 +203,23 @@ async fn a_new_pod_at_a_departed_workers_address_inherits_no_drain() {
     assert_eq!(output_of(&mut covey(&drain)).0, Some(0));
     until("the drain is replicated", || link.drain(&id).is_some()).await;
 
-    dns.set(Some(&[other]));
-    until("the drain ends with the pod", || link.drain(&id).is_none()).await;
-    drop(witness);
+    let gaps = || witness.child.log().matches("changed workers=1 ").count();
+    for (tokens, is_same_engine) in [(2_000_000, true), (0, false)] {
+        let gaps_before = gaps();
+        dns.set(Some(&[other]));
+        until("the pod is unlisted", || gaps() > gaps_before).await;
 
-    let successor = gateway_at(&[], &[&mesh.add_member("successor"), &server, service]).await;
-    successor.ready().await;
-    dns.set(Some(&[pod, other]));
-    let router = successor.router();
-    until("the new pod can get requests", || {
-        let worker = router.worker(&id);
-        urls(&successor).contains(&pod.url())
-            && worker.is_some_and(|worker| router.eligibility(&worker).is_ok())
-    })
-    .await;
+        pod.state().generated_tokens = tokens;
+        dns.set(Some(&[pod, other]));
+        until("the pod is scraped again", || {
+            pod.state().generated_tokens > tokens + 3
+        })
+        .await;
+        if is_same_engine {
+            assert!(link.drain(&id).is_some());
+        }
+    }
+    until("the new engine has no drain", || link.drain(&id).is_none()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,7 @@ use super::describer::Describer;
 use super::engine::{Action, Engine, ProbeRequest};
 use super::inputs::Probes;
 use super::reply::Reply;
+use super::restarts::RestartCounter;
 use super::scraper::Scraper;
 use super::sharing::poll_due;
 use crate::clock::Instant;
@@ -32,11 +33,14 @@ impl Prober {
     /// Creates the prober for the engine at `url`. `ranks` are the router's workers with that URL.
     #[must_use]
     pub fn new(probes: Arc<Probes>, url: String, ranks: Vec<Arc<Worker>>) -> Self {
+        let mut scraper = Scraper::default();
+        scraper.restarts = RestartCounter::new(&ranks, probes.clock.now());
+
         Self {
             engine: Engine::new(probes, url, ranks),
             checker: Checker::default(),
             describer: Describer::default(),
-            scraper: Scraper::default(),
+            scraper,
         }
     }
 
@@ -45,6 +49,11 @@ impl Prober {
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Action {
         if let Some(action) = self.engine.actions.pop_front() {
             return action;
+        }
+
+        let can_scrape = self.engine.is_up() && !self.engine.is_failing();
+        if can_scrape && self.scraper.restarts.take_gap_check() {
+            self.engine.request_probe(Probe::Metrics);
         }
 
         // Continue the probes that were waiting for another one, before that one can start again.

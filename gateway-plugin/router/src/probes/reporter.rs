@@ -72,13 +72,14 @@ impl Reporter {
         probes.record_description(&worker, Description::default());
         probes.record_probe_end(&worker, probes.clock.now());
 
+        let restarts = RestartCounter::new(std::slice::from_ref(&worker), probes.clock.now());
         let mut reporter = Self {
             probes,
             worker,
             healthy_since: None,
             unreachable_since: None,
             metrics: None,
-            restarts: RestartCounter::default(),
+            restarts,
             incarnation: Incarnation::unknown(),
             request: None,
             wants_metrics: false,
@@ -182,6 +183,9 @@ impl Reporter {
         if self.registration_due <= now {
             self.register(now);
         }
+        if !self.worker.health().is_failing() && self.restarts.take_gap_check() {
+            self.worker.request_probe(Probe::Metrics);
+        }
 
         for &probe in Probe::VARIANTS {
             if self.due(probe, now, cx) <= now {
@@ -250,6 +254,8 @@ impl Reporter {
             });
             return;
         }
+
+        self.restarts.cancel_gap_check();
 
         // Sizes do not go stale, so a host may report them just once.
         let has_only_sizes = self.metrics.as_ref().is_some_and(|metrics| {

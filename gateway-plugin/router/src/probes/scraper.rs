@@ -158,6 +158,7 @@ impl Scraper {
             Err(error) if error.is_transient() && !engine.is_healthy() => {}
             Err(error) => {
                 engine.record_read(Probe::Metrics, Some(error));
+                self.restarts.cancel_gap_check();
                 self.full_page = None;
                 self.is_placeholder_due = true;
             }

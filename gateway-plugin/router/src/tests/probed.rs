@@ -96,6 +96,22 @@ impl Probed {
         self.fail(&self.gateways_where(|_| true), probes, reply);
     }
 
+    /// Takes the engine off every gateway's list for a while.
+    pub(super) fn unlist_for_ms(&mut self, ms: u64) {
+        // The replica's record would keep the workers alive.
+        let _workers: Vec<_> = (0..self.mesh.all.len())
+            .map(|gateway| self.worker(gateway))
+            .collect();
+        self.probers.clear();
+
+        for (names, steps) in [(&[][..], ms / 10), (&["a"], 0)] {
+            for gateway in &self.mesh.all {
+                gateway.router.configure(config(names)).expect("valid");
+            }
+            (0..steps).for_each(|_| self.mesh.step());
+        }
+    }
+
     /// Advances the time by 10 ms.
     pub(super) fn step(&mut self) {
         for gateway in &self.mesh.all[self.probers.len()..] {

@@ -52,6 +52,57 @@ fn a_restart_needs_both_an_outage_and_a_fallen_counter() {
 }
 
 #[test]
+fn a_gap_in_the_worker_list_is_a_restart_only_if_a_counter_has_fallen() {
+    for (gap_ms, tokens, is_restart) in [
+        (4_000, 1_000, false),
+        (4_000, 20, true),
+        (55_000, 0, true),
+        (130_000, 0, false),
+    ] {
+        let mut probed = without_start_time();
+        probed.unlist_for_ms(gap_ms);
+        probed.engine.generated_tokens = tokens;
+        probed.run_ms(10_000);
+        assert_eq!(probed.boot_ids.len(), 1 + usize::from(is_restart));
+    }
+}
+
+#[test]
+fn a_new_engine_is_recognized_although_it_starts_slowly_and_its_listing_flaps() {
+    let mut probed = without_start_time();
+    probed.fail_everywhere(Probe::VARIANTS, Reply::ConnectionFailed);
+    for _ in 0..2 {
+        probed.unlist_for_ms(4_000);
+        probed.run_ms(130_000);
+    }
+
+    probed.faults.clear();
+    probed.engine.generated_tokens = 0;
+    probed.run_ms(20_000);
+    assert_eq!(
+        Vec::from_iter(&probed.boot_ids),
+        ["untracked", "untracked-1"]
+    );
+}
+
+#[test]
+fn the_reports_of_a_host_reveal_a_restart_in_a_gap() {
+    let mut rig = Rig::new(config(&["a"]));
+    for (tokens, incarnation) in [(900, 1), (900, 1), (0, 2)] {
+        let mut reporter = Reporter::new(Arc::clone(rig.router.probes()), worker(&rig.router, "a"));
+        reporter.poll(&mut Context::from_waker(Waker::noop()));
+        reporter.record_metrics(EngineMetrics::default().with_generated_tokens(tokens));
+        rig.wait_ms(1_000);
+        drop(reporter);
+        assert_eq!(rig.router.link().incarnation(&id("a")).counter, incarnation);
+
+        rig.router.configure(config(&[])).expect("valid");
+        rig.wait_ms(4_000);
+        rig.router.configure(config(&["a"])).expect("valid");
+    }
+}
+
+#[test]
 fn an_owner_that_sees_a_restart_late_does_not_count_it_again() {
     let mut probed = without_start_time();
     let late_owner = probed.owners()[0];

@@ -94,6 +94,8 @@ struct Reported {
     /// The start time of the last completed probe, whether it succeeded or not.
     probed_at: Option<Instant>,
     metrics: Option<Report>,
+    /// The metrics from before the worker was last unlisted, and when that happened.
+    before_gap: Option<(Report, Instant)>,
     failures: BTreeMap<Probe, ProbeFailures>,
     /// The block size in the worker's replicated KV events.
     event_block_tokens: Option<u32>,
@@ -614,6 +616,7 @@ impl Worker {
             // Keep the feed's block size: the feed belongs to the ID, and the mesh only reports when it changes.
             *reported = Reported {
                 event_block_tokens: reported.event_block_tokens,
+                before_gap: reported.before_gap.take(),
                 ..Reported::default()
             };
             drop(reported);
@@ -622,6 +625,22 @@ impl Worker {
             self.learned
                 .reset(self.incarnation.load(Ordering::Relaxed), &self.load);
         }
+    }
+
+    /// Keeps the metrics of a worker that this gateway has stopped listing. If the worker returns, they can show that it
+    /// is a new engine.
+    pub(crate) fn record_unlisted(&self, now: Instant) {
+        let mut reported = self.reported.lock();
+
+        // If the worker has already returned from a gap without being scraped, the metrics from before that one still count.
+        let earlier = reported.before_gap.take().map(|(report, _)| report);
+        let report = reported.metrics.clone().or(earlier);
+        reported.before_gap = report.map(|report| (report, now));
+    }
+
+    /// Returns the metrics that [`Self::record_unlisted`] has kept, and when it did so.
+    pub(crate) fn report_before_gap(&self) -> Option<(Report, Instant)> {
+        self.reported.lock().before_gap.clone()
     }
 
     /// Recomputes and returns the effective description, from the reported one and the settings.

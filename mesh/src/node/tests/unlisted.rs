@@ -12,10 +12,10 @@ fn list(net: &mut Net, nth: usize, is_listed: bool) {
     net.input(nth, Input::Local(Local::Listed { worker, is_listed }));
 }
 
-/// Returns two gateways that both list a drained worker with two cached blocks.
-fn with_drained_worker(boot_id: &str) -> Net {
+/// Returns two gateways that both list a drained worker with two cached blocks and no start time.
+fn with_drained_worker() -> Net {
     let mut net = Net::mesh(&["a", "b"]);
-    net.probe(0, boot_id);
+    net.probe(0, UNTRACKED);
     list(&mut net, 1, true);
     net.place(0, [1, 2]);
     let drain = Local::Labelled {
@@ -48,7 +48,7 @@ fn assert_survives_the_cut(mut net: Net) {
 /// Hazard: a gap in the discovery of one gateway removes the coverage of a warm cache on all gateways.
 #[test]
 fn coverage_stays_until_no_gateway_has_listed_the_worker_for_a_minute() {
-    let mut net = with_drained_worker("boot");
+    let mut net = with_drained_worker();
     for nth in 0..2 {
         list(&mut net, 1 - nth, true);
         list(&mut net, nth, false);
@@ -65,7 +65,7 @@ fn coverage_stays_until_no_gateway_has_listed_the_worker_for_a_minute() {
 
 #[test]
 fn a_worker_in_another_zone_survives_a_cut_in_which_discovery_drops_it() {
-    let mut net = with_drained_worker(UNTRACKED);
+    let mut net = with_drained_worker();
     let remote = Local::Remote {
         worker: worker(),
         is_remote: true,
@@ -79,7 +79,7 @@ fn a_worker_in_another_zone_survives_a_cut_in_which_discovery_drops_it() {
 
 #[test]
 fn a_peer_that_kept_listing_the_worker_does_not_agree_by_falling_silent() {
-    let mut net = with_drained_worker(UNTRACKED);
+    let mut net = with_drained_worker();
     list(&mut net, 1, false);
     net.run(2_000);
 
@@ -89,7 +89,7 @@ fn a_peer_that_kept_listing_the_worker_does_not_agree_by_falling_silent() {
 
 #[test]
 fn a_suspected_peer_still_counts_as_listing_the_worker() {
-    let mut net = with_drained_worker(UNTRACKED);
+    let mut net = with_drained_worker();
     net.input(1, Input::Member(Member::Down(net.replica_id(0))));
     list(&mut net, 1, false);
 
@@ -99,7 +99,7 @@ fn a_suspected_peer_still_counts_as_listing_the_worker() {
 
 #[test]
 fn a_peer_that_crashed_before_a_departure_does_not_prevent_the_removal() {
-    let mut net = with_drained_worker("boot");
+    let mut net = with_drained_worker();
     net.freeze(0);
     net.run(1_000);
     list(&mut net, 1, false);
@@ -110,15 +110,19 @@ fn a_peer_that_crashed_before_a_departure_does_not_prevent_the_removal() {
     assert!(net.incarnation(1).is_removed());
 }
 
-/// Hazard: a new engine gets the address within the minute, or the gateways that saw the departure crash within it.
 #[test]
-fn the_drain_of_an_engine_without_a_start_time_ends_as_soon_as_it_departs() {
-    let mut net = with_drained_worker(UNTRACKED);
-    list(&mut net, 0, false);
+fn the_grace_period_is_not_skipped_after_the_replica_was_dirty() {
+    let mut net = with_drained_worker();
     list(&mut net, 1, false);
+    net.slow_ms.insert((0, 1, Class::Repair), 2 * REMOVAL_MS);
+    net.nodes[1].repair.is_partial = true;
+    net.run(REMOVAL_MS);
+    list(&mut net, 0, false);
+    net.run(1_000);
 
-    net.run(500);
-    assert_eq!([state(&net, 0), state(&net, 1)], [(1, 2, false); 2]);
+    assert!(std::mem::take(&mut net.nodes[1].repair.is_partial));
+    net.run(REMOVAL_MS / 2);
+    assert_eq!(state(&net, 1), UNTOUCHED);
 }
 
 #[test]

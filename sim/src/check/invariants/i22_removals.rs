@@ -59,8 +59,8 @@ impl WorkerList {
 pub(crate) struct Removal<'a> {
     pub(crate) gateway: usize,
     pub(crate) worker: &'a WorkerId,
-    /// What the worker has lost, for the message.
-    pub(crate) what: &'static str,
+    /// Whether the worker stays and has lost only its drain, which no worker list can justify.
+    pub(crate) is_drain_only: bool,
     /// The gateway's evidence, if it has any.
     pub(crate) dropped: Option<&'a Dropped>,
     /// The running gateways that list the worker.
@@ -72,6 +72,13 @@ pub(crate) struct Removal<'a> {
 impl Removal<'_> {
     /// Reports a removal without evidence, or with evidence that a running gateway disputes.
     pub(crate) fn check(&self) -> Option<Violation> {
+        let Self {
+            gateway, worker, ..
+        } = self;
+        if self.is_drain_only {
+            let message = format!("gw-{gateway} ended the drain of {worker} without a command");
+            return Some(Violation::new("I22", message));
+        }
         if self.remaining_workers >= CROWDED_WORKERS {
             return None;
         }
@@ -84,13 +91,7 @@ impl Removal<'_> {
                 format!("gw-{lister} lists that worker")
             }
         };
-        let Self {
-            gateway,
-            worker,
-            what,
-            ..
-        } = self;
-        let message = format!("gw-{gateway} removed the {what} of {worker}, although {objection}");
+        let message = format!("gw-{gateway} removed the record of {worker}, although {objection}");
         Some(Violation::new("I22", message))
     }
 }
@@ -104,12 +105,29 @@ mod tests {
         let removal = Removal {
             gateway: 0,
             worker: &worker(0),
-            what: "record",
+            is_drain_only: false,
             dropped: list.dropped.get(&worker(0)),
             listers: listers.to_vec(),
             remaining_workers: 7,
         };
         removal.check().is_some()
+    }
+
+    #[test]
+    fn a_departure_does_not_justify_the_end_of_a_drain() {
+        let mut list = WorkerList::default();
+        list.add(&worker(0), 0);
+        list.remove(&worker(0), true, 1);
+
+        let removal = Removal {
+            gateway: 0,
+            worker: &worker(0),
+            is_drain_only: true,
+            dropped: list.dropped.get(&worker(0)),
+            listers: Vec::new(),
+            remaining_workers: CROWDED_WORKERS,
+        };
+        assert!(removal.check().is_some());
     }
 
     #[test]

@@ -77,7 +77,8 @@ pub struct State {
     pub requests: Vec<Recorded>,
     pub(super) handles_probes: bool,
     pub(super) hangups: usize,
-    generated_tokens: usize,
+    /// The generated token counter in the metrics.
+    pub generated_tokens: usize,
 }
 
 impl State {
