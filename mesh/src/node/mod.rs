@@ -167,7 +167,7 @@ impl Node {
 
     /// Tells the node what the seeds resolve to, which determines the gateways that its status expects.
     pub fn set_seeds(&mut self, seeds: SeedView) {
-        self.observer.directory.set_seeds(seeds);
+        self.observer.directory.set_seeds(self.ctx.now, seeds);
     }
 
     /// Records the transport's measurements of a link, for the status and the summaries. Unlinked peers are ignored.

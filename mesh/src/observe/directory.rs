@@ -16,7 +16,7 @@ use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
 use crate::limits::{DEPARTED_GATEWAYS_MAX, GATEWAYS_MAX, GONE_AFTER, SUMMARY_PERIOD};
 use crate::members::Members;
-use crate::reports::seeds::{Occupant, SeedRecord, SeedView};
+use crate::reports::seeds::{Occupant, SeedId, SeedRecord, SeedView};
 use crate::reports::summary::PeerSummary;
 use crate::time::{MonoTime, millis};
 
@@ -37,9 +37,9 @@ pub(crate) struct KnownGateway {
     /// When any gateway last heard from this one, on the local monotonic clock. Negative if that was before this
     /// process started.
     seen_at_ms: i64,
-    /// Whether the gateway shut down gracefully.
+    /// Whether the gateway shut down gracefully, or went silent and another one has taken over its address.
     pub(crate) has_left: bool,
-    /// How a seed last listed the gateway, if any seed has.
+    /// How a seed last listed the gateway, or else the address that it advertised.
     pub(crate) seed_record: Option<SeedRecord>,
     /// The gateway's zone, if it was seen directly and is in another zone than this gateway.
     remote_zone: Option<ZoneName>,
@@ -104,8 +104,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Records what the seeds resolve to now.
-    pub(crate) fn set_seeds(&mut self, seeds: SeedView) {
+    /// Records what the seeds resolve to now, and retires the silent gateways whose address has a new owner.
+    pub(crate) fn set_seeds(&mut self, now: MonoTime, seeds: SeedView) {
         for (record, occupant) in &seeds.records {
             let (Occupant::Owner(name) | Occupant::Answered(name)) = occupant else {
                 continue;
@@ -117,6 +117,19 @@ impl Directory {
             {
                 entry.seed_record = Some(*record);
             }
+        }
+
+        for (name, entry) in &mut self.entries {
+            let is_followed = (entry.seed_record).is_some_and(|known| seeds.follows(name, known));
+            if let Some(advertised) = seeds.advertised.get(name)
+                && (advertised.is_none() || !is_followed)
+            {
+                entry.seed_record = *advertised;
+            }
+
+            let owner = (entry.seed_record).and_then(|record| seeds.owners.get(&record.address));
+            entry.has_left |=
+                entry.age(now) > SILENT_AFTER && owner.is_some_and(|owner| owner != name);
         }
         self.seeds = seeds;
     }
@@ -216,7 +229,8 @@ impl Directory {
             }
             return;
         };
-        entry.seed_record = entry.seed_record.or(report.seed_record);
+        let listed = entry.seed_record.filter(|known| known.seed != SeedId::NONE);
+        entry.seed_record = listed.or(report.seed_record).or(entry.seed_record);
 
         let newer_by_ms = seen_at_ms - entry.seen_at_ms;
         if newer_by_ms > LAST_SEEN_MARGIN_MS {

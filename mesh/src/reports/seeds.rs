@@ -14,6 +14,11 @@ use serde::{Deserialize, Serialize};
 #[serde(transparent)]
 pub struct SeedId(pub u32);
 
+impl SeedId {
+    /// Takes the seed's place in the record of an address that a gateway only advertises.
+    pub const NONE: Self = Self(0);
+}
+
 /// One of the addresses that a seed resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SeedRecord {
@@ -44,6 +49,10 @@ pub struct SeedView {
     pub records: BTreeMap<SeedRecord, Occupant>,
     /// Whether every seed resolves to this gateway and to nothing else.
     pub lists_only_self: bool,
+    /// The address that each gateway advertised on its last link, or `None` if running gateways have shared it.
+    pub advertised: BTreeMap<GatewayName, Option<SeedRecord>>,
+    /// By address hash, the one running gateway that advertises the address and has answered there.
+    pub owners: BTreeMap<u32, GatewayName>,
 }
 
 impl SeedView {
@@ -54,6 +63,15 @@ impl SeedView {
             Some(Occupant::Unknown) => true,
             Some(Occupant::Owner(owner)) => owner == name,
             Some(Occupant::Answered(_)) | None => false,
+        }
+    }
+
+    /// Returns whether `record` can still show that the seeds list the gateway `name`, or have dropped it.
+    pub(crate) fn follows(&self, name: &GatewayName, record: SeedRecord) -> bool {
+        match self.records.get(&record) {
+            Some(Occupant::Unknown) => true,
+            Some(Occupant::Owner(occupant) | Occupant::Answered(occupant)) => occupant == name,
+            None => self.resolved_names.contains(&record.seed),
         }
     }
 

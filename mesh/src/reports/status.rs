@@ -75,7 +75,7 @@ pub struct PeerStatus {
     pub linked: bool,
     /// Whether the failure detector considers the peer up, or `None` if it has not reported yet.
     pub member: Option<bool>,
-    /// Whether the gateway shut down gracefully.
+    /// Whether the gateway shut down gracefully, or was replaced by another one at its address.
     pub left: bool,
     /// Whether the peer is unreachable, and the seed name that used to list it now resolves without it. This stays
     /// `false` if the peer's whole zone has vanished, because that is a fault whatever DNS says.

@@ -180,6 +180,8 @@ struct Member {
     is_live: bool,
     /// Whether the gateway has said goodbye. It is kept so that late gossip cannot revive it.
     is_gone: bool,
+    /// Whether another gateway advertised the same address while this one was running, as behind a load balancer.
+    has_shared_address: bool,
     /// When to forget the gateway, unless it is linked or live.
     expires_at: MonoTime,
 }
@@ -382,6 +384,7 @@ impl DialPlan {
             link: None,
             is_live: false,
             is_gone: false,
+            has_shared_address: false,
             expires_at: now + DISCOVERED_MEMBER_TTL,
         });
         member.address = address;
@@ -534,8 +537,10 @@ impl DialPlan {
             member.expires_at = now + DOWN_MEMBER_TTL;
         }
 
-        // The goodbye also covers the replica IDs that had this address before.
         let address = member.address;
+        self.detect_shared_address(replica_id, now);
+
+        // The goodbye also covers the replica IDs that had this address before.
         if end == LinkEnd::Goodbye {
             for member in self.members.values_mut() {
                 member.is_gone |= member.address == address && member.link.is_none();
@@ -566,6 +571,21 @@ impl DialPlan {
         // The peer may have moved to a new address, or given up its old one.
         if was_stable || end == LinkEnd::Goodbye {
             self.resolve_again(now + short_delay);
+        }
+    }
+
+    /// Records whether a member whose link has just ended was running beside another gateway with the same address. A
+    /// crashed gateway's link times out before the link to its successor has become stable.
+    fn detect_shared_address(&mut self, replica_id: ReplicaId, now: MonoTime) {
+        let member = &self.members[&replica_id];
+        let is_shared = self.members.values().any(|other| {
+            let link = other.link.as_ref();
+            let is_stable = link.is_some_and(|link| now.since(link.since) >= STABLE_LINK_AGE);
+            is_stable && other.address == member.address && other.name != member.name
+        });
+
+        if let Some(member) = self.members.get_mut(&replica_id) {
+            member.has_shared_address |= is_shared;
         }
     }
 
@@ -605,14 +625,14 @@ impl DialPlan {
 
 /// Reports on seeds and addresses. `advertised` is the address that this gateway advertises.
 impl DialPlan {
-    /// Returns what the seeds resolve to, or `None` before the first lookup has ended.
+    /// Returns what the seeds resolve to and what the gateways advertise, or `None` before the first lookup has ended.
     pub(crate) fn seed_view(
         &self,
         own_name: &GatewayName,
         advertised: Option<SocketAddr>,
     ) -> Option<SeedView> {
         let mut view = SeedView {
-            lists_only_self: true,
+            lists_only_self: !self.seeds.is_empty(),
             ..SeedView::default()
         };
         for seed in &self.seeds {
@@ -644,7 +664,57 @@ impl DialPlan {
         }
 
         let has_failures = self.seeds.iter().any(|seed| seed.failing_since.is_some());
-        (has_failures || !view.records.is_empty()).then_some(view)
+        if !self.seeds.is_empty() && !has_failures && view.records.is_empty() {
+            return None;
+        }
+
+        self.add_advertised_addresses(&mut view, own_name, advertised);
+        Some(view)
+    }
+
+    /// Adds which address each gateway advertised and who has it now, which shows the node that a gateway was replaced.
+    fn add_advertised_addresses(
+        &self,
+        view: &mut SeedView,
+        own_name: &GatewayName,
+        advertised: Option<SocketAddr>,
+    ) {
+        // Of the replica IDs with one name, the linked or else the newest one comes last, and takes precedence.
+        let mut members: Vec<_> = self
+            .members
+            .iter()
+            .filter_map(|(replica_id, member)| Some((*replica_id, member.name.as_ref()?, member)))
+            .collect();
+        members.sort_by_key(|(_, _, member)| member.link.is_some());
+
+        let mut linked_names = BTreeMap::new();
+        let mut shared = BTreeSet::new();
+        for &(_, name, member) in &members {
+            let has_rival = member.link.is_some()
+                && *linked_names.entry(member.address).or_insert(name) != name;
+            if has_rival || member.has_shared_address || advertised == Some(member.address) {
+                shared.insert(member.address);
+            }
+        }
+
+        let mut add = |name: &GatewayName, address: SocketAddr, is_there: bool| {
+            let record = (!shared.contains(&address)).then(|| SeedRecord {
+                seed: SeedId::NONE,
+                address: short_hash(&address.to_string()),
+            });
+            view.advertised.insert(name.clone(), record);
+            if is_there && let Some(record) = record {
+                view.owners.insert(record.address, name.clone());
+            }
+        };
+        for (replica_id, name, member) in members {
+            let target = self.targets.get(&member.address);
+            let has_answered = target.is_some_and(|target| target.replica_id == Some(replica_id));
+            add(name, member.address, member.link.is_some() && has_answered);
+        }
+        if let Some(address) = advertised {
+            add(own_name, address, true);
+        }
     }
 
     fn occupant(&self, address: SocketAddr, own_name: &GatewayName) -> Occupant {

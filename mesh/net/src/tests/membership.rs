@@ -355,6 +355,106 @@ fn replacements_do_not_miss_gateways_that_they_never_met() {
     }
 }
 
+/// Crashes a gateway, and starts one with a new name at its address after `pause`. Returns the new one's index.
+async fn replace(
+    world: &mut World,
+    index: usize,
+    config: fn(usize) -> ProcessConfig,
+    pause: Duration,
+) -> usize {
+    let address = world.process(index).address();
+    world.crash(index);
+    world.pass(pause).await;
+
+    let config = config(world.processes.len());
+    world.start(ProcessConfig { address, ..config })
+}
+
+fn assert_missing_everywhere(world: &World, names: &[&str]) {
+    for (index, process) in world.processes.iter().enumerate() {
+        if process.is_some() {
+            assert_eq!(missing(world, index), names, "at g{index}");
+        }
+    }
+}
+
+#[test]
+fn a_crashed_gateway_is_retired_once_another_one_answers_at_its_address() {
+    let all_are_seeds: fn(usize) -> ProcessConfig = |index| gateway(index, &[0, 1, 2]);
+    let one_is_the_seed: fn(usize) -> ProcessConfig = |index| gateway(index, &[0]);
+
+    for config in [all_are_seeds, one_is_the_seed, pod] {
+        run(async {
+            let mut world = World::new(1, Paths::healthy());
+            publish(&world, SEED, &[0, 1]);
+            let mut running = [0, 1, 2].map(|index| world.start(config(index)));
+            world.until("a mesh", SOON, World::agrees).await;
+            world.pass(Duration::from_secs(6)).await;
+
+            for round in 0..10 {
+                let pause = Duration::from_millis([100, 8_000][round % 2]);
+                running[round % 3] = replace(&mut world, running[round % 3], config, pause).await;
+                world.pass(SOON).await;
+                assert_missing_everywhere(&world, &[]);
+            }
+
+            // The predecessors stay retired when their address falls silent again.
+            world.crash(running[2]);
+            world.pass(SOON).await;
+            assert_missing_everywhere(&world, &[&format!("g{}", running[2])]);
+        });
+    }
+}
+
+#[test]
+fn a_gateway_is_retired_although_nobody_who_met_it_is_left() {
+    run(async {
+        let mut world = World::new(1, Paths::healthy());
+        world.start(gateway(0, &[]));
+        world.start(gateway(1, &[0]));
+        world.until("a mesh", SOON, World::agrees).await;
+        world.pass(Duration::from_secs(6)).await;
+
+        world.crash(1);
+        world.start(gateway(2, &[0]));
+        world.pass(SOON).await;
+        assert_missing_everywhere(&world, &["g1"]);
+
+        world.leave(0).await;
+        world.start(ProcessConfig {
+            address: address(1),
+            ..gateway(3, &[2])
+        });
+        world.pass(SOON).await;
+        assert_missing_everywhere(&world, &[]);
+    });
+}
+
+#[test]
+fn a_silent_gateway_stays_missed_if_it_shared_its_address() {
+    // The address of g1 stands for a load balancer that currently leads to g1.
+    let behind_balancer = |index| ProcessConfig {
+        adjust: |_, net| net.advertise = address(1).to_string().parse().ok(),
+        ..gateway(index, &[0, 1])
+    };
+
+    run(async {
+        let mut world = World::new(1, Paths::healthy());
+        world.start(gateway(0, &[0, 1]));
+        world.start(behind_balancer(1));
+        world.start(behind_balancer(2));
+        world.pass(SOON).await;
+
+        world.crash(2);
+        world.pass(SOON).await;
+        assert_missing_everywhere(&world, &["g2"]);
+
+        world.start(gateway(3, &[0, 1]));
+        world.pass(SOON).await;
+        assert_missing_everywhere(&world, &["g2"]);
+    });
+}
+
 #[test]
 fn the_address_of_a_gateway_that_said_goodbye_is_not_dialled() {
     run(async {
