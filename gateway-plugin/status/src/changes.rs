@@ -48,7 +48,10 @@ struct Entry {
     kind: ChangeKind,
     /// The affected pool, or `None` if any pool may be affected.
     pool: Option<String>,
+    /// The workers or gateways, while more can be merged into the entry.
     names: Vec<String>,
+    /// The description that replaces the names afterwards. Otherwise, the log would keep every worker of the last hour.
+    final_text: Option<String>,
 }
 
 impl ChangeLog {
@@ -68,6 +71,13 @@ impl ChangeLog {
             return;
         }
 
+        for entry in &mut self.entries {
+            if entry.final_text.is_none() && now_ms - entry.at_ms >= MERGE_MS {
+                entry.final_text = Some(entry.describe());
+                entry.names = Vec::new();
+            }
+        }
+
         if self.entries.len() == ENTRIES_MAX {
             self.entries.pop_front();
         }
@@ -76,6 +86,7 @@ impl ChangeLog {
             kind,
             pool: pool.map(str::to_owned),
             names: vec![name.to_owned()],
+            final_text: None,
         });
     }
 
@@ -146,6 +157,10 @@ impl ChangeLog {
 
 impl Entry {
     fn describe(&self) -> String {
+        if let Some(text) = &self.final_text {
+            return text.clone();
+        }
+
         let names = list(&self.names);
         let workers = plural(self.names.len(), "worker", "workers");
         let gateways = plural(self.names.len(), "gateway", "gateways");
@@ -157,5 +172,25 @@ impl Entry {
             ChangeKind::GatewayReloaded => format!("{gateways} {names} reloaded the settings"),
             ChangeKind::KeysChanged => "the API keys or their limits changed".to_owned(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_churn_leaves_descriptions_but_no_lists_of_names() {
+        let mut log = ChangeLog::default();
+        for nth in 0..6_000 {
+            log.record(ChangeKind::WorkerAdded, None, &format!("w{nth}"), nth * 100);
+        }
+
+        let names: usize = log.entries.iter().map(|entry| entry.names.len()).sum();
+        assert_eq!(names, 150);
+
+        let first: Vec<_> = (0..150).map(|nth| format!("w{nth}")).collect();
+        let text = &log.before("", 0, |ms| ms)[0].text;
+        assert_eq!(*text, format!("workers {} joined", list(&first)));
     }
 }

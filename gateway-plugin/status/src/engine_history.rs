@@ -14,6 +14,8 @@ use crate::worker::{WorkerState, WorkerView};
 const RESTARTS_MS: u64 = 3_600_000;
 /// How long a worker that is no longer listed is remembered. Discovery may drop a crashed worker until it is back.
 const UNLISTED_MS: u64 = 900_000;
+/// How many such workers are remembered, however fast they come and go (I9).
+const UNLISTED_MAX: usize = 4_096;
 /// This many unplanned restarts within [`CRASH_LOOP_MS`] are a crash loop.
 const CRASH_LOOP_RESTARTS: usize = 3;
 const CRASH_LOOP_MS: u64 = 1_200_000;
@@ -98,6 +100,24 @@ impl EngineHistory {
 
         self.engines
             .retain(|_, engine| now_ms - engine.listed_ms < UNLISTED_MS);
+        self.limit_unlisted();
+    }
+
+    /// Forgets the workers that have been unlisted longest, until at most [`UNLISTED_MAX`] remain.
+    fn limit_unlisted(&mut self) {
+        if self.engines.len() <= UNLISTED_MAX {
+            return;
+        }
+
+        let listed_ms = self.engines.values().map(|engine| engine.listed_ms);
+        let mut unlisted_ms: Vec<u64> = listed_ms.filter(|ms| *ms < self.now_ms).collect();
+        let Some(index) = unlisted_ms.len().checked_sub(UNLISTED_MAX + 1) else {
+            return;
+        };
+
+        let (_, &mut cutoff_ms, _) = unlisted_ms.select_nth_unstable(index);
+        self.engines
+            .retain(|_, engine| engine.listed_ms > cutoff_ms);
     }
 
     /// Returns how often a worker has restarted in the last hour.
@@ -240,6 +260,22 @@ mod tests {
         let has_restart =
             |pool: &&str| changes.preceded(ChangeKind::WorkerRestarted, pool, 100_000);
         ["old", "new"].into_iter().filter(has_restart).collect()
+    }
+
+    #[test]
+    fn fast_churn_keeps_only_the_most_recently_listed_workers() {
+        let mut history = EngineHistory::default();
+        for second in 0..100 {
+            let worker = |nth| WorkerView {
+                id: format!("{second}-{nth}"),
+                ..WorkerView::default()
+            };
+            let workers: Vec<_> = (0..128).map(worker).collect();
+            history.update(workers.iter(), &mut ChangeLog::default(), second * 1_000);
+        }
+
+        assert_eq!(history.engines.len(), 128 + UNLISTED_MAX);
+        assert!(history.engines.contains_key("98-0") && !history.engines.contains_key("0-0"));
     }
 
     #[test]
