@@ -36,8 +36,8 @@ pub mod workers;
 pub use self::accuracy::{MissEvidence, MissesByCause};
 pub use self::clock::{Clock, IDLE_TICK, Instant, TICK, micros};
 pub use self::config::{
-    Config, InvalidConfig, InvalidWorker, MeshSettings, Policy, ReuseSettings, Role, RoutingMode,
-    TokenSettings, Transfer, UnknownName, WorkerSpec, is_localhost,
+    Config, InvalidConfig, InvalidWorker, MESH_WORKERS_MAX, MeshSettings, Policy, ReuseSettings,
+    Role, RoutingMode, TokenSettings, Transfer, UnknownName, WorkerSpec, is_localhost,
 };
 pub use self::end::{End, Failure};
 pub use self::engine::{ANY_MODEL, Endpoint, EndpointError, EngineMetrics, KvEventSource};

@@ -139,7 +139,7 @@ impl Member {
     /// A worker without a [`WorkerSpec::zone`] counts as local in every zone.
     ///
     /// # Errors
-    /// [`InvalidConfig`] if two workers have the same ID. Nothing has changed then.
+    /// [`InvalidConfig`] if two workers have the same ID, or there are more than 4,096. Nothing has changed then.
     pub fn set_workers(&self, workers: Vec<WorkerSpec>) -> Result<(), InvalidConfig> {
         self.workers.set(workers)
     }

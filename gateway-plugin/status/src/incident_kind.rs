@@ -16,6 +16,7 @@
 
 use covey_mesh::input::{Problem, sanitize_text};
 use covey_mesh::limits::{GATEWAYS_MAX, SUMMARY_NAMES_MAX, SUMMARY_TEXT_BYTES_MAX};
+use covey_router::MESH_WORKERS_MAX;
 
 use crate::incident::{OUT_OF_SYNC_EFFECT, Severity, Text};
 use crate::reports::Reports;
@@ -159,7 +160,8 @@ incident_kinds! {
     ));
 
     /// Service discovery is failing. Subject: the service. Detail: the error. If the service leads outside the allowed
-    /// networks, names and count are the refused addresses instead.
+    /// networks, names and count are the refused addresses instead. Without a subject, they are the engines that exceed
+    /// the limit of workers.
     DiscoveryFailed = warning(TRANSIENT_MS).reported(discovery_failed);
 
     /// Gateways disagree on a setting.
@@ -233,11 +235,9 @@ incident_kinds! {
     EventsUnread = warning(10_000);
 
     /// In the last minute, a gateway dropped placements (records of which worker cached a prompt).
-    PlacementsLost = warning(REPORTED_MS).reported(|_| Text::new(
-        "A gateway dropped placements (records of where it sent prompts)",
-        "No requests fail, but no gateway knows that these prompts are cached.",
-        "Give the gateway more CPU. Also check its log, in case the replica has reached a size limit.",
-    ));
+    ///
+    /// Names and count: the workers that the mesh has no room for, if that is the cause.
+    PlacementsLost = warning(REPORTED_MS).reported(placements_lost);
 
     /// A connected gateway has been joining or lagging for a long time.
     // The delay gives a new gateway in a large mesh time to fetch its replica.
@@ -480,6 +480,16 @@ fn keys_missing(reports: &Reports<'_>) -> Text {
 
 fn discovery_failed(reports: &Reports<'_>) -> Text {
     let service = reports.subject;
+    if service.is_empty() {
+        return Text::new(
+            format!(
+                "Worker discovery exceeds the limit of {MESH_WORKERS_MAX} workers, and has refused {}",
+                reports.name_list()
+            ),
+            "The refused engines receive no requests. The other workers keep serving.",
+            "Split the fleet into several meshes. Each data-parallel rank counts as a worker.",
+        );
+    }
     if !reports.names.is_empty() {
         return Text::new(
             format!(
@@ -496,6 +506,26 @@ fn discovery_failed(reports: &Reports<'_>) -> Text {
         format!("Worker discovery for {service} failed: {error}"),
         "The last known workers keep serving requests. New workers receive no traffic.",
         "Check the service name, the DNS or Kubernetes API server, and the gateway's RBAC permissions.",
+    )
+}
+
+/// Describes why gateways have dropped placements.
+fn placements_lost(reports: &Reports<'_>) -> Text {
+    if reports.names.is_empty() {
+        return Text::new(
+            "A gateway dropped placements (records of where it sent prompts)",
+            "No requests fail, but no gateway knows that these prompts are cached.",
+            "Give the gateway more CPU. Also check its log, in case the replica has reached a size limit.",
+        );
+    }
+
+    Text::new(
+        format!(
+            "The mesh has reached its limit of {MESH_WORKERS_MAX} workers, and cannot track {}",
+            reports.name_list()
+        ),
+        "No requests fail, but no gateway knows which prompts these workers have cached, and they cannot be drained.",
+        "Split the fleet into several meshes. The limit counts the ranks in all gateways' lists, and those that left in the last minute.",
     )
 }
 

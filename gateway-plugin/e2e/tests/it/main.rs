@@ -88,6 +88,7 @@ mod upgrade_steps;
 mod usage_convergence;
 mod waiting;
 mod websocket;
+mod worker_limit;
 mod workers;
 #[cfg(target_os = "linux")]
 mod zones;

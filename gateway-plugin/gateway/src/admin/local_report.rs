@@ -54,6 +54,7 @@ impl LocalReporter {
         let failed = discovery_problems(gateway);
         let expects_workers = expects_workers(gateway, &failed);
         problems_found.extend(failed.into_values());
+        problems_found.extend(excess_problem(&gateway.services.excess.lock()));
 
         let setting = |(name, value): (&str, String)| (name.into(), sanitize_text(&value));
         let batches = gateway.telemetry.results.lock().batches(gateway.router());
@@ -113,6 +114,11 @@ fn discovery_problems(gateway: &Gateway) -> BTreeMap<Service, Problem> {
         problems.insert(service, failure);
     }
     problems
+}
+
+/// Returns a problem if discovery has found engines that exceed the limit of workers.
+fn excess_problem(urls: &[String]) -> Option<Problem> {
+    (!urls.is_empty()).then(|| problem(IncidentKind::DiscoveryFailed, "", urls, ""))
 }
 
 /// Returns a problem if the last save failed, or if the state directory has a file that the gateway could not use.

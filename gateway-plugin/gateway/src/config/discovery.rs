@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use covey::{ModelName, WorkerSpec, ZoneName};
+use covey::{InvalidConfig, ModelName, WorkerSpec, ZoneName};
+use covey_router::MESH_WORKERS_MAX;
 use covey_status::text::list;
 use ipnet::IpNet;
 use url::{Host, Url};
@@ -224,7 +225,7 @@ impl WorkerList {
     /// lie outside the allowed networks are skipped, and workers that are not ready are marked as drained.
     ///
     /// # Errors
-    /// [`ConfigError`] if two workers conflict.
+    /// [`ConfigError`] if two workers conflict, or if there are too many static ones.
     pub fn with_discovered(&self, found: &Found) -> Result<Vec<WorkerSpec>, ConfigError> {
         let mut entries = self.static_workers.clone();
         let mut seen_urls: BTreeSet<String> = entries
@@ -265,10 +266,56 @@ impl WorkerList {
         }
 
         let mut workers = workers::parse(&entries, &self.engines, self.has_remote_peers)?;
+        if self.static_count() > MESH_WORKERS_MAX {
+            let problem = InvalidConfig::TooManyWorkers(self.static_count());
+            return Err(ConfigError::new("workers", problem));
+        }
         for worker in &mut workers {
             worker.is_drained = unready_urls.contains(&worker.url);
         }
         Ok(workers)
+    }
+
+    /// Returns the number of static workers, counting each rank.
+    fn static_count(&self) -> usize {
+        let entries = self.static_workers.iter();
+        entries
+            .map(|entry| usize::from(entry.data_parallel.unwrap_or(1)))
+            .sum()
+    }
+
+    /// Removes the newly discovered engines that would make `workers` longer than `count_max`, and returns their URLs.
+    /// `workers` is the result of [`Self::replacing`].
+    ///
+    /// Refusing the whole list would leave a starting gateway without workers, and a running one with those that are gone.
+    pub(crate) fn remove_excess(
+        &self,
+        workers: &mut Vec<WorkerSpec>,
+        current: &[WorkerSpec],
+        count_max: usize,
+    ) -> Vec<String> {
+        if workers.len() <= count_max {
+            return Vec::new();
+        }
+
+        let static_workers = workers.iter().take(self.static_count());
+        let protected: BTreeSet<_> = (current.iter().chain(static_workers))
+            .map(|worker| worker.url.clone())
+            .collect();
+
+        // An engine's ranks are adjacent, and are refused together.
+        let mut excess = Vec::new();
+        let mut count = workers.len();
+        for ranks in workers.chunk_by(|rank, next| rank.url == next.url).rev() {
+            if count > count_max && !protected.contains(&ranks[0].url) {
+                count -= ranks.len();
+                excess.push(ranks[0].url.clone());
+            }
+        }
+
+        excess.sort_unstable();
+        workers.retain(|worker| excess.binary_search(&worker.url).is_err());
+        excess
     }
 
     /// Returns the first data-parallel rank of the service at `index`. A service may be listed once per port, so each

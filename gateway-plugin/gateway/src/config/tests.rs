@@ -521,3 +521,30 @@ fn discovered_workers_warn_about_autoscalers_if_requests_can_wait() {
         }
     }
 }
+
+#[test]
+fn discovery_fills_the_limit_of_workers_without_displacing_any() {
+    let text = "[[workers]]\nurl = 'http://10.0.9.9:8000'\n\
+                [[workers]]\nurl = 'http://llama:8000'\ndiscover = 'dns'\ndata_parallel = 8";
+    let mut config = parse_only(text).expect("valid");
+    let service = config.workers.services().next().expect("a service").clone();
+    let state = AddressState {
+        is_ready: true,
+        rank: None,
+    };
+
+    // In the second round, the new addresses sort before those in use.
+    for (hosts, refused) in [(100..700_u16, 611..700), (90..611, 90..100)] {
+        let address = |host: u16| SocketAddr::from(([10, 0, 0, 1], host));
+        let addresses = hosts.map(|host| (address(host), state)).collect();
+        let found = Found::from([(service.clone(), addresses)]);
+
+        let list = &config.workers;
+        let mut workers = list.replacing(&config.covey, &found).expect("valid");
+        let excess = list.remove_excess(&mut workers, &config.covey.workers, 4_096);
+        let expected = refused.map(|host| format!("http://{}", address(host)));
+        assert_eq!(excess, expected.collect::<Vec<_>>());
+        assert_eq!(workers.len(), 1 + 511 * 8);
+        config.covey.workers = workers;
+    }
+}

@@ -3,7 +3,7 @@
 //! Engines can publish *KV events*, which report the blocks that they cache and evict, and can replay missed events on
 //! a second socket. Rank R uses the configured ports plus R.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::HeaderValue;
 use covey::{Role, WorkerSpec};
@@ -43,10 +43,12 @@ pub(super) fn parse(
     has_remote_peers: bool,
 ) -> Result<Vec<WorkerSpec>, ConfigError> {
     let mut workers: Vec<WorkerSpec> = Vec::new();
+    let mut urls = BTreeSet::new();
+    let mut indices_by_id = BTreeMap::new();
 
     for entry in entries {
         let spec = spec(entry, has_remote_peers)?;
-        if workers.iter().any(|other| other.url == spec.url) {
+        if !urls.insert(spec.url.clone()) {
             return Err(error(
                 &spec.id,
                 &format!("{} is listed twice; list each engine only once", spec.url),
@@ -67,11 +69,8 @@ pub(super) fn parse(
             let mut worker = spec.clone();
             worker.id = spec.id.with_rank(rank);
             worker.ranks = ranks;
-            if let Some(first) = workers
-                .iter()
-                .find(|other| other.id.to_string() == worker.id.to_string())
-            {
-                return Err(duplicate_id(first, &worker));
+            if let Some(first) = indices_by_id.insert(worker.id.to_string(), workers.len()) {
+                return Err(duplicate_id(&workers[first], &worker));
             }
             worker.events = source(entry, engines, &worker)?;
             workers.push(worker);

@@ -12,6 +12,8 @@ use crate::config::{Addresses, Found, Service, SharedConfig};
 pub(crate) struct Services {
     pub(super) config: SharedConfig,
     pub(crate) found: Mutex<Found>,
+    /// The URLs of the discovered engines that are unused, because the gateway has reached the limit of workers.
+    pub(crate) excess: Mutex<Vec<String>>,
     pub(super) found_changed: Notify,
     pub(crate) failed_lookups: Arc<FailedLookups>,
     /// Notified after a reload, so that the new services are looked up.
@@ -23,6 +25,7 @@ impl Services {
         Self {
             config,
             found: Mutex::default(),
+            excess: Mutex::default(),
             found_changed: Notify::new(),
             failed_lookups: Arc::default(),
             reloaded: Notify::new(),

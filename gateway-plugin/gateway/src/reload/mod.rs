@@ -11,6 +11,8 @@ use std::time::Duration;
 use covey::Covey;
 use covey::internal::supervise_blocking;
 use covey_mesh_net::SecretFile;
+use covey_router::MESH_WORKERS_MAX;
+use covey_status::text::list;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -73,7 +75,9 @@ impl Reloader {
         let needs_restart = old.fixed_differences(&new);
 
         let found = self.services.found.lock().clone();
-        let workers = new.workers.replacing(&old.covey, &found)?;
+        let mut workers = new.workers.replacing(&old.covey, &found)?;
+        new.workers
+            .remove_excess(&mut workers, &old.covey.workers, self.workers_max(&old));
         let mut covey = new.covey.clone();
         covey.workers = workers;
         covey.keep_fixed(&old.covey);
@@ -129,7 +133,18 @@ impl Reloader {
             warn!("{warning}");
         }
 
-        let workers = config.workers.replacing(&config.covey, &found)?;
+        let mut workers = config.workers.replacing(&config.covey, &found)?;
+        let count_max = self.workers_max(&config);
+        let excess = (config.workers).remove_excess(&mut workers, &config.covey.workers, count_max);
+        if !excess.is_empty() {
+            warn!(
+                "discovery exceeds the limit of {MESH_WORKERS_MAX} workers, counting each data-parallel rank, \
+                 so no requests go to {}",
+                list(&excess)
+            );
+        }
+        *self.services.excess.lock() = excess;
+
         if workers == config.covey.workers {
             return Ok(());
         }
@@ -149,6 +164,12 @@ impl Reloader {
 
         info!(workers = count, not_ready, "the workers have changed");
         Ok(())
+    }
+
+    /// Returns how many static and discovered workers fit beside those that operators have added at run time.
+    fn workers_max(&self, current: &Config) -> usize {
+        let in_use = self.covey.router().config().workers.len();
+        MESH_WORKERS_MAX - in_use.saturating_sub(current.covey.workers.len())
     }
 
     /// Polls the mesh secret file until the task is aborted. Returns immediately if the mesh is off.

@@ -26,6 +26,11 @@ use crate::engine::any_model;
 use crate::slo::Slo;
 use crate::tuning::Tuning;
 
+/// The most workers that a mesh tracks, and therefore that a gateway accepts. Each data-parallel rank is one worker.
+///
+/// Gateways stop adding records at half the replica's hard limit, at which they would reject different ones.
+pub const MESH_WORKERS_MAX: usize = covey_crdt::limits::WORKERS_MAX / 2;
+
 /// The running configuration. A reload replaces it for all parts of the router at once.
 pub(crate) type SharedConfig = Arc<ArcSwap<Config>>;
 
@@ -163,6 +168,10 @@ impl Config {
             return Err(InvalidConfig::BlockBytes(self.mesh.block_bytes));
         }
 
+        if self.workers.len() > MESH_WORKERS_MAX {
+            return Err(InvalidConfig::TooManyWorkers(self.workers.len()));
+        }
+
         let mut ids = BTreeSet::new();
         for worker in &self.workers {
             if !ids.insert(&worker.id) {
@@ -236,6 +245,11 @@ pub enum InvalidConfig {
     /// This setting cannot be changed without a restart.
     #[error("{0} cannot change while the gateway is running: revert the change, or restart")]
     NeedsRestart(&'static str),
+    /// There are this many workers, which is more than a mesh tracks.
+    #[error(
+        "there are {0} workers, counting each data-parallel rank, but the limit is {MESH_WORKERS_MAX}: split the fleet into several meshes"
+    )]
+    TooManyWorkers(usize),
 }
 
 /// The protocol that transfers KV blocks from prefill workers to decode workers.

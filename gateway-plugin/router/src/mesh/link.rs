@@ -135,6 +135,15 @@ impl MeshLink {
         self.index_snapshot().records().cloned().collect()
     }
 
+    /// Returns whether the replica has reached its limit of workers, so that a new one would get no record.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        let index = self.index_snapshot();
+        let records = index.records();
+        let live = records.filter(|record| !record.incarnation.is_removed());
+        live.count() >= crate::config::MESH_WORKERS_MAX
+    }
+
     /// Returns the worker's incarnation in the replica, or [`Incarnation::unknown`] without a record.
     #[must_use]
     pub fn incarnation(&self, worker: &WorkerId) -> Incarnation {

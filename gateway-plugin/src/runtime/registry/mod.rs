@@ -12,7 +12,7 @@
 
 mod labels;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use covey_mesh::input::Local;
 use covey_mesh::status::Phase;
 use covey_mesh_net::Mesh;
 use covey_router::workers::Drain;
-use covey_router::{Config, InvalidConfig, Router, WorkerSpec};
+use covey_router::{Config, InvalidConfig, MESH_WORKERS_MAX, Router, WorkerSpec};
 use http::Uri;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -46,6 +46,11 @@ pub const NOT_ALLOWED: &str = "the worker's addresses must be IP addresses withi
 /// The error message for a worker in a zone that the configuration leaves out.
 const ZONE_NOT_LISTED: &str = "this gateway sends no requests to the worker's zone, because its configuration lists \
     no worker there; check the zone's name, or add the worker through a gateway in that zone";
+
+/// The error message for a worker that would exceed [`MESH_WORKERS_MAX`].
+const NO_ROOM: &str = "the mesh has reached its limit of 4096 workers, counting each data-parallel rank; \
+    remove a worker, or split the fleet into several meshes";
+const _: () = assert!(MESH_WORKERS_MAX == 4_096);
 
 /// Combines the caller's configuration with the added workers, and passes the result to the router.
 pub(super) struct Registry {
@@ -125,6 +130,14 @@ impl Registry {
             return reject(
                 "the settings are too long for the mesh; add the worker to the configuration",
             );
+        }
+
+        let link = self.router.link();
+        let needs_record = link.incarnation(&spec.id).counter == 0;
+        if self.router.config().workers.len() >= MESH_WORKERS_MAX
+            || (needs_record && link.is_full())
+        {
+            return reject(NO_ROOM);
         }
 
         self.end_earlier_drain(&spec.id);
@@ -244,19 +257,39 @@ impl Registry {
         }
     }
 
-    /// Configures the router with the caller's workers, plus all added workers that are allowed.
+    /// Configures the router with the caller's workers, plus the added workers that are allowed and fit.
     fn configure(
         &self,
         configured: &Config,
         added: &BTreeMap<WorkerId, Addition>,
     ) -> Result<(), InvalidConfig> {
-        let mut config = configured.clone();
         let specs = added.values().map(|entry| &entry.spec);
-        config.workers.extend(
-            specs
-                .filter(|spec| is_wanted(configured, spec) && is_allowed(configured, spec))
-                .cloned(),
-        );
+        let mut usable: Vec<_> = specs
+            .filter(|spec| is_wanted(configured, spec) && is_allowed(configured, spec))
+            .collect();
+
+        // Additions on other gateways must not make this configuration invalid, because that would block every reload.
+        let current = self.router.config();
+        let in_use: BTreeSet<_> = current.workers.iter().map(|spec| &spec.id).collect();
+        let hosted = current.workers.iter().filter(|spec| spec.is_hosted).count();
+        let kept = usable
+            .iter()
+            .filter(|spec| in_use.contains(&spec.id))
+            .count();
+        let mut count = configured.workers.len() + hosted + kept;
+        usable.retain(|spec| {
+            if in_use.contains(&spec.id) {
+                return true;
+            }
+            count += 1;
+            if count > MESH_WORKERS_MAX {
+                warn!(worker = %spec.id, "a worker that was added on another gateway is not used: {NO_ROOM}");
+            }
+            count <= MESH_WORKERS_MAX
+        });
+
+        let mut config = configured.clone();
+        config.workers.extend(usable.into_iter().cloned());
         self.workers.set_base(config)
     }
 

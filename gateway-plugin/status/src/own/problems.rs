@@ -47,7 +47,8 @@ impl LocalProblems {
         let lost =
             router.link().dropped() + router.mesh_events().get(MeshEventKind::Dropped, "limit");
         if self.lost_placements.update(lost, now) {
-            problems.push(problem(IncidentKind::PlacementsLost, "", &[], ""));
+            let untracked = untracked_workers(router);
+            problems.push(problem(IncidentKind::PlacementsLost, "", &untracked, ""));
         }
         let losses = router.mesh_events().get(MeshEventKind::CoverageLost, "");
         if self.lost_coverage.update(losses, now) {
@@ -80,6 +81,22 @@ impl LocalProblems {
             self.first_seen.insert(key, since);
         }
     }
+}
+
+/// Returns the listed workers that a full replica has no room for. The lists of several gateways can exceed the limit
+/// together, although each gateway has accepted its own.
+fn untracked_workers(router: &Router) -> Vec<String> {
+    let link = router.link();
+    if !link.is_full() {
+        return Vec::new();
+    }
+
+    let fleet = router.fleet_snapshot();
+    fleet
+        .workers()
+        .filter(|worker| link.incarnation(worker.id()).counter == 0)
+        .map(|worker| worker.id().to_string())
+        .collect()
 }
 
 /// Returns the warnings that `/readyz` prints. Unlike incidents, they appear immediately and cover only this gateway.
