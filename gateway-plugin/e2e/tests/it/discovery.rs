@@ -185,7 +185,6 @@ async fn a_drain_outlasts_a_gap_in_dns_unless_a_new_engine_has_the_address() {
         panic!("two workers")
     };
     pod.state().start_time = "";
-    pod.state().generated_tokens = 1_000_000;
     let dns = Dns::start(&[pod, other]).await;
     let server = format!("dns_server = '{}'", dns.address);
     let service = "workers = [{ url = 'http://_http._tcp.engines.test', discover = 'srv' }]";
@@ -204,15 +203,23 @@ async fn a_drain_outlasts_a_gap_in_dns_unless_a_new_engine_has_the_address() {
     until("the drain is replicated", || link.drain(&id).is_some()).await;
 
     let gaps = || witness.child.log().matches("changed workers=1 ").count();
-    for (tokens, is_same_engine) in [(2_000_000, true), (0, false)] {
+    let scrapes = || {
+        let state = pod.state();
+        let paths = state.probes.iter().map(|probe| probe.path());
+        paths.filter(|path| path.starts_with("/metrics")).count()
+    };
+
+    // The new engine has not created its token counters yet.
+    for (dialect, is_same_engine) in [(Dialect::Vllm, true), (Dialect::Plain, false)] {
         let gaps_before = gaps();
         dns.set(Some(&[other]));
         until("the pod is unlisted", || gaps() > gaps_before).await;
 
-        pod.state().generated_tokens = tokens;
+        pod.state().dialect = dialect;
+        let scrapes_before = scrapes();
         dns.set(Some(&[pod, other]));
         until("the pod is scraped again", || {
-            pod.state().generated_tokens > tokens + 3
+            scrapes() > scrapes_before + 4
         })
         .await;
         if is_same_engine {

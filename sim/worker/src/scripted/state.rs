@@ -77,8 +77,7 @@ pub struct State {
     pub requests: Vec<Recorded>,
     pub(super) handles_probes: bool,
     pub(super) hangups: usize,
-    /// The generated token counter in the metrics.
-    pub generated_tokens: usize,
+    generated_tokens: usize,
 }
 
 impl State {
