@@ -95,6 +95,24 @@ impl Lifts {
         });
     }
 
+    /// Raises the floor for the rivals of a tenant that starves because a peer has lifted it to `virtual_time`. That peer
+    /// may have seen a turn that this gateway missed, and so have a higher floor.
+    pub(super) fn match_peer(
+        &mut self,
+        id: u64,
+        virtual_time: QueueTime,
+        usage_of: impl Fn(u64) -> f64,
+        now: QueueTime,
+    ) {
+        if let Some(standing) = self.by_id.get(&id)
+            && now - standing.turn_at >= CREDIT
+            && let Some(floor) = self.floors.get_mut(&standing.parent)
+        {
+            let lift = virtual_time.to_usage(now) - usage_of(id);
+            *floor = (QueueTime::from_usage(lift, now) - 2 * RESOLUTION).max(*floor);
+        }
+    }
+
     /// Lifts a waiting key or tenant if a rival is starving. Tenants without usage keep their order of arrival.
     pub(super) fn lift(&mut self, id: u64, usage: f64, now: QueueTime) {
         let virtual_time = QueueTime::from_usage(self.lifted(id, usage, now), now);

@@ -369,6 +369,9 @@ impl Queue {
     /// Updates the virtual times of the tenants at the front. The others are updated when they get there.
     pub(super) fn update_virtual_times(&mut self, usage_of: impl Fn(u64) -> f64, now: Now) {
         let time = self.clock.read(now);
+        for (&id, &virtual_time) in self.peer_virtual_times.iter() {
+            self.lifts.match_peer(id, virtual_time, &usage_of, time);
+        }
 
         let mut updated = BTreeSet::new();
         while updated.len() < UPDATES_MAX {
