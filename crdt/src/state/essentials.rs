@@ -12,7 +12,7 @@ use super::worker::Worker;
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
-use crate::timestamp::Hlc;
+use crate::timestamp::{Hlc, MeshMs};
 
 /// An operator's latest command for one incarnation of a worker, and the responses that its engine stores.
 #[derive(Clone, Debug)]
@@ -23,6 +23,8 @@ pub struct Essentials {
     pub record: WorkerRecord,
     /// The stored responses, oldest first.
     pub responses: Vec<StoredResponse>,
+    /// Whether the op that replaced the incarnation is known to be later than all these responses.
+    pub was_replaced_later: bool,
 }
 
 /// The placement of a response that an engine stores for the Responses API.
@@ -61,6 +63,7 @@ impl Essentials {
             worker: worker.clone(),
             record: record.clone(),
             responses: Vec::new(),
+            was_replaced_later: false,
         }
     }
 
@@ -75,24 +78,37 @@ impl Essentials {
         if other.record.commanded_at() > self.record.commanded_at() {
             self.record = other.record;
         }
+        if !other.responses.is_empty() {
+            self.was_replaced_later = other.was_replaced_later;
+        }
         self.responses.extend(other.responses);
     }
 
-    /// Moves every timestamp that is later than `after` by `step_ms`. A command's deadline moves along with it.
-    pub fn shift_times(&mut self, step_ms: i64, after: Hlc) {
-        if let Some(meta) = &mut self.record.meta
-            && meta.timestamp.hlc > after
-        {
-            meta.shift_times(step_ms);
-        }
+    /// Follows a step of mesh time to `now`. Timestamps later than `wrong_after` move by `step_ms`. The others are right,
+    /// but must not be in the future. A command's deadline moves by `step_ms` if its timestamp changes.
+    pub fn shift_times(&mut self, step_ms: i64, wrong_after: Option<MeshMs>, now: MeshMs) {
+        let shifted = |time: Hlc| {
+            let is_wrong = wrong_after.is_some_and(|after| time.ms() > after.0);
+            let time = if is_wrong {
+                time.shifted(step_ms)
+            } else {
+                time
+            };
+            time.min(Hlc::new(now.0, time.counter()))
+        };
 
-        let removal = self.record.removed_at.as_mut().map(|at| &mut at.hlc);
-        let responses = self
-            .responses
-            .iter_mut()
-            .map(|response| &mut response.stored_at);
-        for time in responses.chain(removal).filter(|time| **time > after) {
-            *time = time.shifted(step_ms);
+        if let Some(meta) = &mut self.record.meta {
+            let given_at = shifted(meta.timestamp.hlc);
+            if given_at != meta.timestamp.hlc {
+                meta.shift_times(step_ms);
+                meta.timestamp.hlc = given_at;
+            }
+        }
+        if let Some(removed_at) = &mut self.record.removed_at {
+            removed_at.hlc = shifted(removed_at.hlc);
+        }
+        for response in &mut self.responses {
+            response.stored_at = shifted(response.stored_at);
         }
     }
 }

@@ -82,7 +82,14 @@ impl Replica {
                     meta: update.meta.clone(),
                     removed_at: update.incarnation.is_removed().then_some(update.timestamp),
                 };
-                self.merge_record(&update.worker, &record)
+                let known = self.shared.superseded.len();
+                let merged = self.merge_record(&update.worker, &record);
+                for loser in &mut self.shared.superseded[known..] {
+                    let newest = loser.responses.last();
+                    loser.was_replaced_later =
+                        newest.is_none_or(|newest| newest.stored_at < update.timestamp.hlc);
+                }
+                merged
             }
         };
         Ok(merged)
@@ -534,17 +541,27 @@ impl Replica {
         has_news.then(|| std::mem::take(&mut self.shared.superseded))
     }
 
-    /// Returns the earliest time at which a worker's current incarnation is known to have been in use.
+    /// Returns the earliest time at which a worker's current incarnation is known to have cached a prompt.
     #[must_use]
     pub fn first_use(&self, worker: &WorkerId) -> Option<Timestamp> {
         // A watermark is never older than the placements that it has evicted.
-        let uses = self.holders_in(worker).filter_map(|(_, placed)| {
+        let caches = self
+            .holders_in(worker)
+            .filter(|(keyspace, _)| keyspace.is_kv_cache());
+        let uses = caches.filter_map(|(_, placed)| {
             if placed.watermark() > Watermark::LOWEST {
                 return Some(placed.watermark().timestamp);
             }
             Some(placed.segments(None).next()?.timestamp)
         });
         uses.min()
+    }
+
+    /// Returns whether any KV cache has placed coverage.
+    #[must_use]
+    pub fn has_placed_prompts(&self) -> bool {
+        self.holders()
+            .any(|(_, keyspace, placed)| keyspace.is_kv_cache() && placed.blocks() > 0)
     }
 
     /// Returns whether placing a stored response on `worker` would add it to the coverage.

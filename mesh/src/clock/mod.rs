@@ -26,6 +26,9 @@ use crate::time::{MonoTime, micros, millis};
 
 /// A time is established once gateways have shared it for this long.
 const ESTABLISHED_AFTER: Duration = Duration::from_mins(1);
+/// The age that a time claims to keep a state file's coverage from expiring. To keep it from being discarded, it claims
+/// [`ESTABLISHED_AFTER`], so the later of two files wins.
+const UNEXPIRED_FILE_AGE: Duration = Duration::from_secs(55);
 /// How long a gateway waits for a peer with a junior time to give way.
 const DISPUTE_MAX: Duration = CLOCK_READING_TTL.saturating_mul(2);
 /// How much two reports can misstate a difference in age, apart from network delays.
@@ -144,8 +147,8 @@ pub(crate) enum Verdict {
     /// The gateway has adopted the peer's time.
     Steps {
         step_ms: i64,
-        /// Timestamps after this one were taken from the abandoned time, and are off by `step_ms`.
-        wrong_after: MeshMs,
+        /// When the abandoned time began, if it was wrong. Later timestamps are off by `step_ms`.
+        wrong_after: Option<MeshMs>,
     },
 }
 
@@ -214,13 +217,15 @@ impl MeshClock {
     ) -> Verdict {
         let now = reading.received_at;
         let lead_us = reading.lead_us(self.offset_us);
-        let theirs = Seniority::from(reading.report.seniority);
+        let mut theirs = Seniority::from(reading.report.seniority);
         self.readings.insert(peer, reading);
 
         if is_within_tolerance(lead_us) {
             self.disputes.remove(&peer);
             // A slow link can hide that the peer's seniority belongs to another time.
             if reading.rtt <= TIME_TOLERANCE {
+                // A gateway of 0.1.0 counts a time as shared as soon as it has joined.
+                theirs.is_established &= reading.report.seniority.gateways == u16::MAX;
                 self.raise_seniority(now, theirs);
             }
             return Verdict::Agrees;
@@ -241,10 +246,14 @@ impl MeshClock {
             && disputed_for >= DISPUTE_MAX
             && lead_us.unsigned_abs() > (reading.rtt + TIME_TOLERANCE).as_micros();
 
-        let is_young = theirs.age < ESTABLISHED_AFTER;
-        if gives_way && wastes_file && is_young {
+        let file_age = if lead_us > 0 {
+            UNEXPIRED_FILE_AGE
+        } else {
+            ESTABLISHED_AFTER
+        };
+        if gives_way && wastes_file && theirs.age < file_age {
             // A young time has less to lose than a state file.
-            self.outrank(now, ours, ESTABLISHED_AFTER);
+            self.outrank(now, Seniority::default(), file_age);
         } else if gives_way {
             return self.adopt(reading);
         } else if is_unyielding {
@@ -252,6 +261,7 @@ impl MeshClock {
             return self.adopt(reading);
         } else if lead_us < 0 && reading.rtt <= disputed_for + TIME_TOLERANCE {
             // Neither side may look senior to the other. The later time then wins, because a step forward keeps a replica.
+            let is_young = theirs.age < ESTABLISHED_AFTER;
             let error = if is_young { YOUNG_AGE_ERROR } else { AGE_ERROR };
             self.outrank(now, theirs, error + 2 * reading.rtt);
         }
@@ -280,10 +290,8 @@ impl MeshClock {
         let error_ms = millis(AGE_ERROR + reading.rtt) + missed_ms / 8;
         let was_suspended = missed_ms.cast_signed().abs_diff(step_ms) <= error_ms;
 
-        let mut wrong_after = self.time(now);
-        if !was_suspended {
-            wrong_after = wrong_after.min(MeshMs(old_ms.saturating_sub(millis(old_age))));
-        }
+        let began_at = MeshMs(old_ms.saturating_sub(millis(old_age)));
+        let wrong_after = (!was_suspended).then_some(began_at);
         Verdict::Steps {
             step_ms,
             wrong_after,

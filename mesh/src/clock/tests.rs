@@ -167,7 +167,7 @@ fn a_suspended_machine_keeps_its_timestamps() {
     let verdict = Gateway::joined(0, 0)
         .clock
         .record(ReplicaId(1), reading, None);
-    let wrong_after = MeshMs(report.time_ms);
+    let wrong_after = None;
     assert_eq!(
         verdict,
         Verdict::Steps {

@@ -320,20 +320,19 @@ impl Node {
 
     /// Moves the replica's commands along with a step of mesh time. If the replica is then in the future, the node starts
     /// over with the peers' state, and adds what traffic cannot restore.
-    fn on_time_step(&mut self, step_ms: i64, wrong_after: MeshMs) {
+    fn on_time_step(&mut self, step_ms: i64, wrong_after: Option<MeshMs>) {
         self.announce_time();
         self.ctx.record_event(MeshEvent::TimeAdopted { step_ms });
 
         let replica = &self.logs.replica;
         let mut loses_coverage = expires_in_step(&self.ctx, replica, &self.config, step_ms);
-        self.salvage.add_stepped(replica, step_ms, wrong_after);
+        self.salvage
+            .add_stepped(replica, step_ms, wrong_after, self.ctx.time);
 
         // Timestamps never decrease, so after a large step back no peer would accept this gateway's ops (R8).
         let ahead_ms = self.logs.clock().ms().saturating_sub(self.ctx.time.0);
         if ahead_ms > millis(REPLICA_AHEAD_MAX) && !mutant::is_active("step-back-ignored") {
-            loses_coverage = replica
-                .holders()
-                .any(|(_, keyspace, placed)| keyspace.is_kv_cache() && placed.blocks() > 0);
+            loses_coverage = replica.has_placed_prompts();
             self.is_replica_ahead = true;
             self.ctx.request_replica_id(NewReplicaId::ClockStepped, 0);
         }

@@ -70,7 +70,7 @@ impl SavedSection {
 pub(super) struct SavedTimes {
     /// When the latest file was saved.
     pub(super) saved_at: MeshMs,
-    /// When the saved coverage expires, or `None` if only commands were restored.
+    /// When the saved coverage expires, or `None` if there is none or its age is unknown.
     expires_at: Option<MeshMs>,
 }
 
@@ -218,14 +218,17 @@ impl Node {
 
         self.resume(now, wall, &saved, &section.reply);
         self.merge_section(&section)?;
-        if let Some(times) = &mut self.saved {
-            // A wall clock that went backwards is wrong, so a peer knows better how long ago the file was saved.
-            let ttl_ms = if wall.0 < saved.wall_ms {
-                u64::MAX
-            } else {
-                millis(self.config.placement_ttl)
-            };
-            times.expires_at = Some(MeshMs(times.saved_at.0.saturating_add(ttl_ms)));
+        // If the wall clock has gone backwards, the peers know better how long ago the file was saved.
+        if let Some(times) = &mut self.saved
+            && wall.0 >= saved.wall_ms
+            && self.logs.replica.has_placed_prompts()
+        {
+            times.expires_at = Some(MeshMs(
+                times
+                    .saved_at
+                    .0
+                    .saturating_add(millis(self.config.placement_ttl)),
+            ));
         }
 
         // Every saved position becomes a target, but only the first section's vector is safe to adopt.

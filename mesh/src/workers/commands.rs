@@ -11,26 +11,13 @@ use std::sync::Arc;
 
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::op::{Op, WorkerUpdate};
-use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{Hlc, Timestamp};
 use covey_crdt::worker::{DRAINED, WorkerMeta, WorkerRecord};
 
 use crate::context::Context;
-use crate::input::counted_restarts;
 use crate::log::Logs;
 use crate::mesh_event::DropReason;
-use crate::workers::unlisted::last_use;
-use crate::workers::{Workers, is_full, report_dropped};
-
-/// How the engine in the replica relates to the one for which a command was given.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Engine {
-    /// It was already running when the command was given.
-    Same,
-    Restarted,
-    /// It comes from an older state file, and has been replaced since.
-    Outdated,
-}
+use crate::workers::{is_full, report_dropped};
 
 /// What has to be published to restore a command.
 struct Restoration {
@@ -40,36 +27,14 @@ struct Restoration {
     given_at: Hlc,
 }
 
-/// Returns whether a `saved` record has a later engine process than the replica, which must then have come from an
-/// older file. Boot IDs have no order, so this needs evidence. If it is wrong anyway, the worker has no coverage to lose,
-/// and the next probe corrects the boot ID.
-pub(super) fn knows_later_engine(
-    replica: &Replica,
-    workers: &Workers,
-    worker: &WorkerId,
-    saved: &WorkerRecord,
-) -> bool {
-    let Some(current) = replica.record(worker).map(|record| &record.incarnation) else {
-        return false;
-    };
-    let is_counted = counted_restarts(current.boot_id.as_str()).is_some();
-    if is_counted || current.boot_id == saved.incarnation.boot_id {
-        return false;
-    }
-
-    let is_in_use =
-        replica.feed(worker).is_some() || last_use(replica, worker) > saved.commanded_at();
-    let is_unconfirmed = workers.restored.get(worker) == Some(current);
-    !is_in_use && (is_unconfirmed || saved.incarnation.counter > current.counter)
-}
-
 /// Publishes the command in a `saved` record, if the replica needs it. Returns the incarnation that this has started, if any.
+/// A drain is only restored if the replica `has_same_engine`.
 pub(super) fn restore_command(
     ctx: &mut Context,
     logs: &mut Logs,
     worker: &WorkerId,
     saved: &WorkerRecord,
-    engine: Engine,
+    has_same_engine: bool,
 ) -> Option<Incarnation> {
     let Timestamp { hlc: given_at, .. } = saved.commanded_at()?;
     let current = logs.replica.record(worker);
@@ -82,7 +47,7 @@ pub(super) fn restore_command(
         // The worker may have been removed so long ago that its tombstone is gone.
         (None, _) if logs.replica.tombstone_watermark().hlc >= given_at => return None,
         (_, Some(meta)) if !saved.incarnation.is_removed() => {
-            restore_labels(current, &saved.incarnation.boot_id, meta, engine)?
+            restore_labels(current, &saved.incarnation.boot_id, meta, has_same_engine)?
         }
         _ => restore_removal(current, given_at)?,
     };
@@ -112,7 +77,7 @@ fn restore_labels(
     current: Option<&WorkerRecord>,
     boot_id: &BootId,
     saved: &WorkerMeta,
-    engine: Engine,
+    has_same_engine: bool,
 ) -> Option<Restoration> {
     let mut restoration = Restoration {
         incarnation: Incarnation::unknown().next(boot_id.clone()),
@@ -124,12 +89,12 @@ fn restore_labels(
     };
     restoration.incarnation = current.incarnation.clone();
 
-    if current.incarnation.is_removed() || engine == Engine::Outdated {
+    if current.incarnation.is_removed() {
         if saved.labels.is_empty() {
             return None;
         }
         restoration.incarnation = current.incarnation.next(boot_id.clone());
-    } else if engine == Engine::Restarted {
+    } else if !has_same_engine {
         let mut labels = saved.labels.clone();
         labels.retain(|label| !is_drain(label));
         if labels.is_empty() {

@@ -45,7 +45,7 @@ pub(crate) struct Workers {
     waiting: VecDeque<Local>,
     /// When each worker's boot ID recently changed, for flap detection.
     boot_id_changes: BTreeMap<WorkerId, VecDeque<MonoTime>>,
-    /// Incarnations that were restored from disk, kept until the worker's first probe.
+    /// Incarnations that were restored from disk or by a salvaged command, kept until the worker's first probe.
     restored: BTreeMap<WorkerId, Incarnation>,
     /// Whether the gateway has announced its shutdown and stopped publishing ops.
     pub(crate) has_left: bool,
@@ -272,12 +272,7 @@ fn active_record<'a>(logs: &'a Logs, worker: &WorkerId) -> Option<&'a WorkerReco
 }
 
 /// Replaces a worker's labels for its current incarnation.
-pub(crate) fn publish_labels(
-    ctx: &mut Context,
-    logs: &mut Logs,
-    worker: WorkerId,
-    labels: Vec<Arc<str>>,
-) {
+fn publish_labels(ctx: &mut Context, logs: &mut Logs, worker: WorkerId, labels: Vec<Arc<str>>) {
     let Some(record) = active_record(logs, &worker) else {
         return report_dropped(ctx, DropReason::UnknownWorker);
     };

@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use covey_crdt::id::{BootId, WorkerId};
 use covey_crdt::mutant;
 use covey_crdt::replica::Replica;
-use covey_crdt::timestamp::{Hlc, MeshMs};
+use covey_crdt::timestamp::MeshMs;
 use covey_crdt::worker::{Essentials, WorkerRecord};
 
-use super::commands::{Engine, knows_later_engine, restore_command};
+use super::commands::restore_command;
 use super::{NewPlacement, Workers, active_record, publish_placement};
 use crate::context::Context;
 use crate::input::counted_restarts;
@@ -34,15 +34,12 @@ pub(crate) struct Salvage {
 #[derive(Clone, Debug)]
 struct Entry {
     essentials: Essentials,
-    is_from_file: bool,
-    /// When the newest response was stored.
-    last_stored_at: Option<Hlc>,
     /// `None` until the entry has been compared with the replica.
     expires_at: Option<MonoTime>,
 }
 
 impl Salvage {
-    fn add(&mut self, essentials: Essentials, is_from_file: bool) {
+    fn add(&mut self, essentials: Essentials) {
         if essentials.is_empty() {
             return;
         }
@@ -51,15 +48,8 @@ impl Salvage {
         let key = (worker.clone(), record.incarnation.boot_id.clone());
         let entry = self.entries.entry(key).or_insert_with(|| Entry {
             essentials: Essentials::without_responses(worker, record),
-            is_from_file,
-            last_stored_at: None,
             expires_at: None,
         });
-        let stored_at = essentials
-            .responses
-            .last()
-            .map(|response| response.stored_at);
-        entry.last_stored_at = entry.last_stored_at.max(stored_at);
         entry.essentials.absorb(essentials);
         entry.expires_at = None;
         self.is_due = true;
@@ -68,7 +58,7 @@ impl Salvage {
     /// Remembers the commands in a state file's `records`.
     pub(crate) fn add_saved(&mut self, records: &[(WorkerId, WorkerRecord)]) {
         for (worker, record) in records {
-            self.add(Essentials::without_responses(worker, record), true);
+            self.add(Essentials::without_responses(worker, record));
         }
     }
 
@@ -81,14 +71,20 @@ impl Salvage {
         self.is_due = true;
         if !mutant::is_active("superseded-state-dropped") {
             for essentials in superseded {
-                self.add(essentials, false);
+                self.add(essentials);
             }
         }
     }
 
     /// Remembers a replica's essentials after mesh time has stepped, and corrects the timestamps after `wrong_after`.
     /// Commands then replace only those that are really older.
-    pub(crate) fn add_stepped(&mut self, replica: &Replica, step_ms: i64, wrong_after: MeshMs) {
+    pub(crate) fn add_stepped(
+        &mut self,
+        replica: &Replica,
+        step_ms: i64,
+        wrong_after: Option<MeshMs>,
+        now: MeshMs,
+    ) {
         // Shifted, a command that has ended could seem later than whatever ended it.
         for entry in self.entries.values_mut() {
             if entry.expires_at.is_some() {
@@ -98,11 +94,10 @@ impl Salvage {
         }
 
         for essentials in replica.essentials() {
-            self.add(essentials, false);
+            self.add(essentials);
         }
         for entry in self.entries.values_mut() {
-            let after = Hlc::new(wrong_after.0, u16::MAX);
-            entry.essentials.shift_times(step_ms, after);
+            entry.essentials.shift_times(step_ms, wrong_after, now);
         }
     }
 
@@ -135,26 +130,16 @@ impl Salvage {
             let expires_at = *entry.expires_at.get_or_insert(ctx.now + SALVAGE_TTL);
             let record = &entry.essentials.record;
 
-            // Probes may overrule a saved boot ID after the first comparison.
-            let is_from_file = std::mem::take(&mut entry.is_from_file);
-            let given_at = record.commanded_at().map(|timestamp| timestamp.hlc);
-            let engine =
-                if is_from_file && knows_later_engine(&logs.replica, workers, worker, record) {
-                    Engine::Outdated
-                } else {
-                    compare_engines(logs, workers, saved_at, &entry.essentials, given_at)
-                };
-            if let Some(incarnation) = restore_command(ctx, logs, worker, record, engine)
-                && is_from_file
-            {
+            let has_same_boot_id = has_same_boot_id(logs, worker, record);
+            let is_same =
+                has_same_boot_id || predates_command(logs, workers, saved_at, worker, record);
+            if let Some(incarnation) = restore_command(ctx, logs, worker, record, is_same) {
                 workers.record_restored([(worker, &incarnation)].into_iter());
             }
 
-            // Responses wait for a real boot ID. Under an outdated one, they would be lost again at the next probe.
-            let stored_at =
-                counted_restarts(record.incarnation.boot_id.as_str()).and(entry.last_stored_at);
-            let engine = compare_engines(logs, workers, saved_at, &entry.essentials, stored_at);
-            let is_unfinished = engine == Engine::Same
+            // Restart counts prove nothing unless the restart was announced, and a response that is gone only gets a 404.
+            let may_be_same = is_counted(record) && !entry.essentials.was_replaced_later;
+            let is_unfinished = (has_same_boot_id || may_be_same)
                 && restore_responses(ctx, logs, &mut entry.essentials, &mut budget);
 
             is_unfinished || ctx.now < expires_at
@@ -162,40 +147,48 @@ impl Salvage {
     }
 }
 
-/// Decides whether the replica's incarnation has the engine process that `salvaged` describes at the time `known_at`.
-///
-/// Another boot ID means a restart, unless that incarnation already existed at this time. This is the only evidence for
-/// engines without a start time, whose restarts each side may have counted differently.
-fn compare_engines(
+/// Returns whether a record's engine has no start time, so that gateways count its restarts (P8).
+fn is_counted(record: &WorkerRecord) -> bool {
+    counted_restarts(record.incarnation.boot_id.as_str()).is_some()
+}
+
+/// Returns whether the replica has the boot ID of a `salvaged` record. A lower restart count only means that the mesh has
+/// started counting again.
+fn has_same_boot_id(logs: &Logs, worker: &WorkerId, salvaged: &WorkerRecord) -> bool {
+    active_record(logs, worker).is_some_and(|current| {
+        let boot_ids = [salvaged, current].map(|record| record.incarnation.boot_id.as_str());
+        match boot_ids.map(counted_restarts) {
+            [Some(salvaged_count), Some(current_count)] => current_count <= salvaged_count,
+            _ => boot_ids[0] == boot_ids[1],
+        }
+    })
+}
+
+/// Returns whether the replica's incarnation already existed when the `salvaged` command was given, so that it is no
+/// restart which could have ended a drain.
+fn predates_command(
     logs: &Logs,
     workers: &Workers,
     saved_at: Option<MeshMs>,
-    salvaged: &Essentials,
-    known_at: Option<Hlc>,
-) -> Engine {
-    let Some(current) = active_record(logs, &salvaged.worker) else {
-        return Engine::Restarted;
+    worker: &WorkerId,
+    salvaged: &WorkerRecord,
+) -> bool {
+    let (Some(current), Some(given_at)) = (active_record(logs, worker), salvaged.commanded_at())
+    else {
+        return false;
     };
-
-    // A lower restart count only means that the mesh has started counting again (P8).
-    let boot_ids = [&salvaged.record, current].map(|record| record.incarnation.boot_id.as_str());
-    let has_same_boot_id = match boot_ids.map(counted_restarts) {
-        [Some(salvaged_count), Some(current_count)] => current_count <= salvaged_count,
-        _ => boot_ids[0] == boot_ids[1],
-    };
-
-    let existed_before = |known_at: Hlc| {
-        let is_saved = workers.restored.get(&salvaged.worker) == Some(&current.incarnation);
-        let was_saved_before = is_saved && saved_at.is_some_and(|at| at.0 < known_at.ms());
-        let first_use = logs.replica.first_use(&salvaged.worker);
-        was_saved_before || first_use.is_some_and(|used_at| used_at.hlc < known_at)
-    };
-
-    if has_same_boot_id || known_at.is_some_and(existed_before) {
-        Engine::Same
-    } else {
-        Engine::Restarted
+    if workers.restored.get(worker) == Some(&current.incarnation)
+        && saved_at.is_some_and(|at| at.0 < given_at.hlc.ms())
+    {
+        return true;
     }
+
+    // Placements can have come from a slow clock, so they only count where no probe can settle the question.
+    is_counted(current)
+        && logs
+            .replica
+            .first_use(worker)
+            .is_some_and(|used_at| used_at < given_at)
 }
 
 /// Publishes up to `budget` stored responses that the replica lacks. Returns whether any are left.
@@ -226,5 +219,5 @@ fn restore_responses(
             publish_placement(ctx, logs, placement, &response.chain);
         }
     }
-    !salvaged.responses.is_empty()
+    !salvaged.responses.is_empty() && active_record(logs, &salvaged.worker).is_some()
 }

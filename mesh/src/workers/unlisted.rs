@@ -178,7 +178,7 @@ fn remove(ctx: &mut Context, logs: &mut Logs, workers: &mut Workers, worker: &Wo
 }
 
 /// Returns the time of a worker's newest placement. Once its placements have expired, their watermark stands in for it.
-pub(super) fn last_use(replica: &Replica, worker: &WorkerId) -> Option<Timestamp> {
+fn last_use(replica: &Replica, worker: &WorkerId) -> Option<Timestamp> {
     let totals = replica.totals(worker)?;
     totals.newest.max(totals.watermark)
 }

@@ -60,13 +60,13 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "piece-without-target",
-        found_by: FoundBy::Swarm(25),
+        found_by: FoundBy::Swarm(61),
         description: "P5 off: the pieces of a dirty donor contain its vector but not its target, so the receiver \
             is marked clean too early",
     },
     Mutant {
         name: "targets-kept",
-        found_by: FoundBy::Swarm(4),
+        found_by: FoundBy::Swarm(9),
         description: "P6 off: a dirty replica waits without limit for ops that were lost with their writer",
     },
     Mutant {
@@ -139,12 +139,12 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "held-counted",
-        found_by: FoundBy::Swarm(383),
+        found_by: FoundBy::Swarm(207),
         description: "the vector counts held ops, so they are considered applied but never take effect",
     },
     Mutant {
         name: "future-slice-accepted",
-        found_by: FoundBy::Swarm(135),
+        found_by: FoundBy::Swarm(207),
         description: "P14 off: repair accepts timestamps and watermarks beyond the clock tolerance",
     },
     Mutant {
@@ -187,17 +187,17 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "trimmed-unsaid",
-        found_by: FoundBy::Swarm(49),
+        found_by: FoundBy::Swarm(43),
         description: "a pull for ops that are no longer retained is not answered, so no session starts",
     },
     Mutant {
         name: "step-back-ignored",
-        found_by: FoundBy::Swarm(7),
+        found_by: FoundBy::Swarm(14),
         description: "R8 off: after its time stepped back, a gateway keeps its replica and issues future timestamps",
     },
     Mutant {
         name: "follows-latest-clock",
-        found_by: FoundBy::Swarm(135),
+        found_by: FoundBy::Swarm(18),
         description: "P7 off: gateways follow the latest time instead of the oldest, so one fast clock ages all coverage",
     },
     Mutant {

@@ -102,20 +102,11 @@ fn failed_scrapes_and_new_owners_do_not_end_a_drain() {
 }
 
 #[test]
-fn a_new_engine_at_a_departed_workers_address_inherits_no_drain() {
+fn a_gap_in_discovery_ends_a_drain_only_if_a_new_engine_appears() {
     let listed_by = |nodes| Fault::ListedBy { worker: 0, nodes };
-    let crashes = Fault::RollingRestart {
-        gap_ms: 4_000,
-        down_ms: 500,
-        leave: false,
-    };
+    let mut faults = vec![(10_000, listed_by(0)), (31_000, listed_by(u64::MAX))];
+    assert_eq!(run(None, &faults), [(1, true); 4]);
 
-    // No gateway that saw the departure is still running when the new engine appears.
-    let faults = [
-        (10_000, listed_by(0)),
-        (11_000, crashes),
-        (30_000, Fault::WorkerRestart { worker: 0 }),
-        (31_000, listed_by(u64::MAX)),
-    ];
-    assert_eq!(run(None, &faults), [(1, false); 4]);
+    faults.insert(1, (30_000, Fault::WorkerRestart { worker: 0 }));
+    assert_eq!(run(None, &faults), [(2, false); 4]);
 }

@@ -84,7 +84,8 @@ fn a_saved_drain_and_its_responses_last_exactly_as_long_as_their_engine() {
     for (saved, boot_ids, expected) in [
         ("current", ["earlier", "current"], ("drained", 2)),
         ("earlier", ["earlier", "current"], ("", 1)),
-        (&first, [&first, &second], ("", 1)),
+        // Nothing shows whether the response has outlived a counted restart.
+        (&first, [&first, &second], ("", 2)),
     ] {
         let mut net = after_state_loss(&[saved], boot_ids[0]);
         net.set_labels(OLD, &["drained"]);
@@ -97,5 +98,65 @@ fn a_saved_drain_and_its_responses_last_exactly_as_long_as_their_engine() {
         meet(&mut net, &file, false, boot_ids[1]);
         let labels = net.labels(SURVIVOR).expect("a record");
         assert_eq!((labels.as_str(), net.blocks(SURVIVOR)), expected);
+    }
+}
+
+#[test]
+fn an_announced_restart_ends_drains_and_responses_whatever_a_slow_clock_suggests() {
+    for [old, new] in [
+        ["old".to_owned(), "new".to_owned()],
+        [0, 1].map(counted_boot_id),
+    ] {
+        let mut net = Net::mesh(&["a", "b"]);
+        net.probe(0, &old);
+        net.store_response(0, 1);
+        net.set_labels(0, &["drained"]);
+        net.probe(1, &new);
+        net.run(1_000);
+        assert_eq!((net.labels(0), net.blocks(0)), (Some(String::new()), 0));
+
+        if old == "old" {
+            let slow = net.add_with_clock(config("slow"), Sizes::default(), -60_000);
+            net.run(4_000);
+            [old, new].iter().for_each(|boot| net.probe(slow, boot));
+            net.place(slow, [1]);
+            net.link(slow, 0);
+            net.run(3_000);
+            assert_eq!((net.labels(0), net.blocks(0)), (Some(String::new()), 1));
+        }
+    }
+}
+
+/// The older file's machine has no battery, so its clock continues from when it stopped.
+#[test]
+fn the_later_of_two_files_keeps_its_commands_and_within_a_minute_its_coverage() {
+    const GAP_MS: u64 = 2 * 3_600_000;
+
+    for (is_older_first, head_start_ms, blocks) in
+        [(false, 15_000, 2), (true, 15_000, 2), (true, 63_000, 1)]
+    {
+        let mut net = after_state_loss(&["a"], "a");
+        net.place(OLD, [1]);
+        net.set_labels(OLD, &["drained"]);
+        let later = net.add_with_clock(config("later"), Sizes::default(), GAP_MS as i64);
+        net.run(4_000);
+        net.probe(later, "a");
+        net.place(later, [2, 3]);
+        net.set_labels(later, &[]);
+
+        let mut starts = [(net.save(later), GAP_MS + 600_000), (net.save(OLD), 0)];
+        starts.rotate_left(is_older_first.into());
+        let nodes = starts.map(|(file, offset_ms)| {
+            let node = net.add_with_clock(config("restarted"), Sizes::default(), offset_ms as i64);
+            net.restore(node, &file);
+            net.run(if node == 3 { head_start_ms } else { 0 });
+            node
+        });
+        net.link(nodes[0], nodes[1]);
+        net.run(12_000);
+        assert_eq!(
+            (net.labels(3), net.blocks(3)),
+            (Some(String::new()), blocks)
+        );
     }
 }

@@ -16,7 +16,7 @@ const AGREEMENT_MS: u64 = 100;
 const ORIGIN_TOLERANCE_MS: u64 = 1_500;
 /// Gateways cannot tell which of two times is older, if they began this close together.
 const TIE_US: u64 = 6_000_000;
-/// Gateways that have shared a time for this long are an established mesh. A state file can count for as much.
+/// Gateways that have shared a time for this long are an established mesh. A state file can claim that age.
 const ESTABLISHED_US: u64 = 60_000_000;
 
 /// A gateway's index.
