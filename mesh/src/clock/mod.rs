@@ -21,7 +21,7 @@ use covey_crdt::mutant;
 use covey_crdt::timestamp::{MeshMs, WallMs};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{CLOCK_READING_TTL, SEQ_MAX, TIME_TOLERANCE};
+use crate::limits::{CLOCK_READING_TTL, CLOCK_SKEW_MAX, SEQ_MAX, TIME_TOLERANCE};
 use crate::time::{MonoTime, micros, millis};
 
 /// A time is established once gateways have shared it for this long.
@@ -220,7 +220,7 @@ impl MeshClock {
         let mut theirs = Seniority::from(reading.report.seniority);
         self.readings.insert(peer, reading);
 
-        if is_within_tolerance(lead_us) {
+        if lead_us.unsigned_abs() <= TIME_TOLERANCE.as_micros() {
             self.disputes.remove(&peer);
             // A slow link can hide that the peer's seniority belongs to another time.
             if reading.rtt <= TIME_TOLERANCE {
@@ -304,15 +304,21 @@ impl MeshClock {
         self.disputes
             .retain(|peer, _| self.readings.contains_key(peer));
 
+        let mut is_shared = false;
         let mut leads_us = vec![0];
         for reading in self.readings.values() {
+            // Near the tolerance, only one of two gateways may notice the difference, so the median reaches further.
             let lead_us = reading.lead_us(self.offset_us);
-            leads_us.extend(is_within_tolerance(lead_us).then_some(lead_us));
+            if lead_us.unsigned_abs() <= CLOCK_SKEW_MAX.as_micros() {
+                is_shared = true;
+                // A slow reply would confirm any time, and keep the other gateways from moving closer.
+                leads_us.extend((lead_us != 0 || reading.rtt <= TIME_TOLERANCE).then_some(lead_us));
+            }
         }
         leads_us.sort_unstable();
         self.offset_us += leads_us[leads_us.len() / 2];
 
-        if leads_us.len() == 1 {
+        if !is_shared {
             self.shared_since = None;
         } else if now.since(*self.shared_since.get_or_insert(now)) >= ESTABLISHED_AFTER {
             self.seniority.is_established = true;
@@ -379,10 +385,6 @@ impl MeshClock {
         let median_ms = middle.iter().min_by_key(|ms| ms.abs_diff(mesh_lead_ms))?;
         Some(median_ms.saturating_neg())
     }
-}
-
-fn is_within_tolerance(difference_us: i128) -> bool {
-    difference_us.abs() <= i128::from(micros(TIME_TOLERANCE))
 }
 
 /// Returns the offset from the monotonic clock of a clock that reads `time_ms` at `now`.

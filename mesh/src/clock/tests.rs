@@ -154,6 +154,17 @@ fn equally_old_times_become_one_even_over_a_slow_link() {
 }
 
 #[test]
+fn a_newcomer_of_the_last_release_does_not_establish_a_lone_time() {
+    let mut clock = Gateway::joined(0, 0).clock;
+    let now = MonoTime::from_ms(100_000);
+    let mut report = clock.report(now, WallMs(0), ReplicaId(1));
+    report.seniority.gateways = 2;
+
+    record(&mut clock, 1, report, now, Duration::ZERO);
+    assert!(!clock.seniority.is_established);
+}
+
+#[test]
 fn a_suspended_machine_keeps_its_timestamps() {
     let peer = Gateway::joined(0, 0).clock;
     let report = peer.report(MonoTime::from_ms(900_000), WallMs(0), ReplicaId(0));

@@ -324,6 +324,10 @@ impl Node {
         self.announce_time();
         self.ctx.record_event(MeshEvent::TimeAdopted { step_ms });
 
+        // The abandoned time may claim to be older than the state file, whose timestamps it did not issue.
+        let saved_at = self.saved.map_or(MeshMs(0), |saved| saved.saved_at);
+        let wrong_after = wrong_after.map(|began_at| began_at.max(saved_at));
+
         let replica = &self.logs.replica;
         let mut loses_coverage = expires_in_step(&self.ctx, replica, &self.config, step_ms);
         self.salvage

@@ -162,5 +162,6 @@ fn a_drain_survives_a_peer_that_has_missed_a_restart() {
     let commands = net.nodes[0].save_commands();
     join_with(&mut net, &commands, 1);
     net.probe(1, "current");
+    net.run(10);
     assert_eq!(net.labels(1).as_deref(), Some(DRAINED));
 }
