@@ -168,37 +168,6 @@ async fn a_side_that_steps_back_keeps_its_commands_and_responses_and_reports_its
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_later_of_two_additions_wins_although_the_other_side_has_counted_further() {
-    let workers = storing_workers(3).await;
-    let mesh = Mesh::new().unwrap();
-    let additions = [1, 2].map(|nth| format!("added={}", workers[nth].url()));
-
-    let mut sides = Vec::new();
-    for (name, addition, repeats) in [("earlier", &additions[0], 2), ("later", &additions[1], 1)] {
-        let member = mesh.add_member(name);
-        let alone = member.split("mesh.seeds").next().unwrap();
-        let gateway = Process::at(&urls(&workers[..1]), &[alone, LOOPBACK, STATE_DIR]).await;
-        command(&gateway, &["add", addition]);
-        for _ in 1..repeats {
-            command(&gateway, &["remove", "added"]);
-            command(&gateway, &["add", addition]);
-        }
-        sides.push(gateway);
-    }
-
-    let bridge = mesh.add_member("bridge");
-    let seeds = Mesh::seeds(&mesh.addresses());
-    let bridge = Process::at(&urls(&workers[..1]), &[&bridge, &seeds, LOOPBACK]).await;
-    for gateway in [&sides[0], &sides[1], &bridge] {
-        until_converged(&[&sides[0], &sides[1], &bridge]).await;
-        until("the later addition", || {
-            command(gateway, &["list", "--json"]).contains(&workers[2].url())
-        })
-        .await;
-    }
-}
-
 mod slow {
     use super::*;
 

@@ -75,8 +75,6 @@ struct Addition {
     is_new: bool,
     /// The worker's first incarnation counter after it was added, or 0 while it is new.
     counter: u64,
-    /// Whether the mesh has had this addition. Any other one in its place is then a later command.
-    is_published: bool,
 }
 
 impl Registry {
@@ -149,7 +147,6 @@ impl Registry {
                 spec,
                 is_new: true,
                 counter: 0,
-                is_published: false,
             },
         );
         self.changed.notify_one();
@@ -324,16 +321,13 @@ impl Registry {
         }
 
         match Addition::from_record(record) {
-            Some(published) if published.order() == entry.order() => {
-                entry.is_published = true;
-                false
-            }
-            Some(published) if entry.is_published || published.order() > entry.order() => {
+            Some(published) if published.order() == entry.order() => false,
+            Some(published) if published.order() > entry.order() => {
                 info!(worker = %id, url = published.spec.url, "the worker was added again on another gateway");
                 *entry = published;
                 true
             }
-            // The record's labels are missing, or predate an addition on this gateway. Publish ours.
+            // The record's labels are missing or older than ours, for example after an engine restart. Publish ours.
             Some(_) | None => {
                 // Schedule another sync, which retries if the mesh thread's queue is full.
                 self.changed.notify_one();
@@ -355,7 +349,6 @@ impl Addition {
             spec: labels::decode(record)?,
             is_new: false,
             counter: counter.unwrap_or_default(),
-            is_published: true,
         })
     }
 
