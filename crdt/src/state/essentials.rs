@@ -6,9 +6,7 @@
 
 use std::sync::Arc;
 
-use super::chain::Chains;
 use super::record::WorkerRecord;
-use super::worker::Worker;
 use crate::hash::BlockHash;
 use crate::id::WorkerId;
 use crate::keyspace::Keyspace;
@@ -39,23 +37,6 @@ pub struct StoredResponse {
 }
 
 impl Essentials {
-    pub(super) fn new(id: &WorkerId, worker: &Worker, chains: &Chains) -> Self {
-        let mut essentials = Self::without_responses(id, &worker.record);
-        for ((keyspace, _), holder) in worker.holders.iter() {
-            if keyspace.is_kv_cache() {
-                continue;
-            }
-
-            let responses = holder.placed.segments(None).map(|segment| StoredResponse {
-                keyspace: Arc::clone(keyspace),
-                chain: chains.hashes_after(0, segment.end),
-                stored_at: segment.timestamp.hlc,
-            });
-            essentials.responses.extend(responses);
-        }
-        essentials
-    }
-
     /// Creates essentials that consist of a record alone.
     #[must_use]
     pub fn without_responses(worker: &WorkerId, record: &WorkerRecord) -> Self {

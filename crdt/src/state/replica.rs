@@ -531,7 +531,7 @@ impl Replica {
     /// Returns the essentials of all workers, including tombstones.
     pub fn essentials(&self) -> impl Iterator<Item = Essentials> {
         self.entries(None)
-            .map(|(id, worker)| Essentials::new(id, worker, self.chains()))
+            .map(|(id, worker)| worker.essentials(id, self.chains()))
     }
 
     /// Returns the essentials that have lost against a higher incarnation since the previous call, or `None` if no

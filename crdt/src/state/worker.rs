@@ -12,7 +12,8 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::address::RunId;
-use super::essentials::Essentials;
+use super::chain::Chains;
+use super::essentials::{Essentials, StoredResponse};
 use super::feed::FeedState;
 use super::lanes::{LaneKey, Lanes};
 use super::names::holder_hash;
@@ -164,7 +165,7 @@ impl Worker {
         let old_incarnation = self.record.incarnation.clone();
         match record.incarnation.cmp(&old_incarnation) {
             Ordering::Less => shared.supersede(Essentials::without_responses(id, record)),
-            Ordering::Greater => shared.supersede(Essentials::new(id, self, &shared.chains)),
+            Ordering::Greater => shared.supersede(self.essentials(id, &shared.chains)),
             Ordering::Equal => {}
         }
 
@@ -183,6 +184,24 @@ impl Worker {
 
         shared.changes.push(Change::Worker(self.view(id)));
         Merged::Changed
+    }
+
+    /// Copies what neither traffic nor probes can restore.
+    pub(crate) fn essentials(&self, id: &WorkerId, chains: &Chains) -> Essentials {
+        let mut essentials = Essentials::without_responses(id, &self.record);
+        for ((keyspace, _), holder) in self.holders.iter() {
+            if keyspace.is_kv_cache() {
+                continue;
+            }
+
+            let responses = holder.placed.segments(None).map(|segment| StoredResponse {
+                keyspace: Arc::clone(keyspace),
+                chain: chains.hashes_after(0, segment.end),
+                stored_at: segment.timestamp.hlc,
+            });
+            essentials.responses.extend(responses);
+        }
+        essentials
     }
 
     /// Removes all coverage.

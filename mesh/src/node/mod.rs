@@ -647,10 +647,12 @@ impl Node {
     fn finish_turn(&mut self) {
         let Self { ctx, logs, .. } = self;
 
+        let saved_at = self.saved.map(|saved| saved.saved_at);
+        let can_write = self.repair.has_joined() && !self.workers.has_left;
+
         self.salvage.add_superseded(&mut logs.replica);
-        if self.repair.has_joined() && !self.workers.has_left {
+        if can_write {
             self.feeds.publish_cache_clears(ctx, logs);
-            let saved_at = self.saved.map(|saved| saved.saved_at);
             self.salvage.restore(ctx, logs, &mut self.workers, saved_at);
         }
 
@@ -663,6 +665,10 @@ impl Node {
         // Handle the local events that were queued while the node was joining or halted.
         if self.repair.has_joined() && self.workers.has_waiting() {
             self.workers.handle_waiting(ctx, logs);
+            self.salvage.add_superseded(&mut logs.replica);
+            if can_write {
+                self.salvage.restore(ctx, logs, &mut self.workers, saved_at);
+            }
             logs.emit_changes(ctx);
         }
 

@@ -95,17 +95,23 @@ async fn a_worker_that_a_full_mesh_cannot_track_is_named() {
     let gateway = gateway(&[&first], &[]).await;
     until("a record", || gateway.mesh().status().workers == 1).await;
 
-    // These records stand for the workers that other gateways list.
-    for rank in 1..4_096 {
-        let probed = || Local::Probed {
-            worker: WorkerId::new("other", rank).unwrap(),
-            started_at: Incarnation::unknown(),
-            boot_id: BootId::new("boot").unwrap(),
-            capacity_tokens: None,
-        };
-        until("room in the queue", || gateway.mesh().submit(probed())).await;
-    }
-    until("a full mesh", || gateway.router().link().is_full()).await;
+    // These records stand for the workers that other gateways list. A busy mesh thread may drop some of them.
+    let link = gateway.router().link();
+    until("a full mesh", || {
+        for rank in 1..4_096 {
+            let worker = WorkerId::new("other", rank).unwrap();
+            if link.incarnation(&worker).counter == 0 {
+                let _ = gateway.mesh().submit(Local::Probed {
+                    worker,
+                    started_at: Incarnation::unknown(),
+                    boot_id: BootId::new("boot").unwrap(),
+                    capacity_tokens: None,
+                });
+            }
+        }
+        link.is_full()
+    })
+    .await;
 
     let response = crate::reload::reload(&gateway, &[(0, &first), (1, &second)], ALLOWED).await;
     assert_eq!(response.status(), 200);
