@@ -57,6 +57,8 @@ pub(crate) struct Peer {
     next_exchange_at: MonoTime,
     /// Whether the peer has accepted this gateway. Until it does, it ignores our requests.
     pub(crate) has_accepted_us: bool,
+    /// When the last frame of any class arrived.
+    pub(crate) heard_at: MonoTime,
     pub(crate) sent: SentVersionVector,
     pub(crate) bulk: BulkProgress,
 }

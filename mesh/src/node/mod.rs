@@ -517,11 +517,8 @@ impl Node {
             self.loads.withdraw_peer(&mut self.ctx, replica_id);
         }
 
-        if let Some(exchange) = peer.last_exchange {
-            self.unlisted
-                .on_link_down(&self.loads, replica_id, exchange.received_at);
-        }
-
+        self.unlisted
+            .on_link_down(&self.loads, replica_id, peer.heard_at);
         self.loads.forget_peer(replica_id);
         self.repair.on_link_down(&mut self.ctx, replica_id);
         self.feeds
@@ -850,6 +847,7 @@ impl Node {
             return;
         };
 
+        peer.heard_at = self.ctx.now;
         let decoded = Message::decode(frame);
         if decoded.as_ref().is_ok_and(Message::is_bulk) {
             peer.bulk.on_frame(self.ctx.now);

@@ -70,7 +70,7 @@ impl Unlisted {
     }
 
     /// Forgets the departures that a peer still disputed when its link went down. Losing the link does not mean that
-    /// the peer has changed its mind. `heard_at` is when the peer's last exchange arrived.
+    /// the peer has changed its mind. `heard_at` is when the peer's last frame arrived.
     pub(crate) fn on_link_down(&mut self, loads: &Loads, peer: ReplicaId, heard_at: MonoTime) {
         self.departures.retain(|worker, departure| {
             let is_disputed =
