@@ -115,9 +115,9 @@ async fn a_worker_that_a_full_mesh_cannot_track_is_named() {
 
     let response = crate::reload::reload(&gateway, &[(0, &first), (1, &second)], ALLOWED).await;
     assert_eq!(response.status(), 200);
-    let summary = only_incident(&gateway, "placements_lost").await.summary;
-    assert!(
-        summary.contains("4096 workers, and cannot track w1"),
-        "{summary}"
-    );
+    let summary = async || only_incident(&gateway, "placements_lost").await.summary;
+    until_read("the worker is named", summary, |summary| {
+        summary.contains("4096 workers, and cannot track w1")
+    })
+    .await;
 }

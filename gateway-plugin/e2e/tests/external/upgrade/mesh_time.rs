@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use super::Release;
 use super::fleet::command;
 use crate::kit::*;
@@ -49,6 +51,19 @@ async fn meet(warm: (&Release, usize), late: (&Release, usize), offset_s: i64) -
         Conversation::start(gateway, &format!("meeting{nth}")).await;
     }
     until_converged(&Vec::from_iter(&gateways)).await;
+    let digests = async || {
+        let pages = join_all(gateways.iter().map(|gateway| gateway.json("/mesh"))).await;
+        Vec::from_iter(
+            pages
+                .into_iter()
+                .map(|mut page| page["status"]["digest"].take()),
+        )
+    };
+    until_read("equal replicas", digests, |all| {
+        all.iter()
+            .all(|digest| digest.is_string() && *digest == all[0])
+    })
+    .await;
 
     let last = &gateways[gateways.len() - 2];
     let conversations = sessions.continue_conversations(last).await;
