@@ -31,7 +31,7 @@ use crate::workers::probing::Probe;
 use crate::workers::{Alternatives, Needs, Pool, Sample, Scope, Tolerance, Worker, eligibility};
 
 /// The assumed output rate of one sequence whose tokens the gateway cannot see.
-const UNSEEN_TOKENS_PER_S: u64 = 20;
+const UNSEEN_TOKENS_PER_S: f64 = 20.0;
 
 /// Counts a request as load of its worker until it ends. The driver reports the progress of the request to it.
 ///
@@ -259,8 +259,8 @@ impl Lease {
     /// Replaces the estimates in the tenant's quota and fair share by the final token counts.
     fn settle(&mut self, end: End) {
         let counts = self.output.tokens();
-        let has_failed =
-            (end.failure().is_some() && !self.has_first_token()) || self.output.has_error_message();
+        let has_failed = (!self.has_first_token() && self.is_worker_at_fault(end))
+            || self.output.has_error_message();
         if self.response == Response::Withdrawn
             || !self.uses_tokens()
             || (has_failed && counts.output() == 0)
@@ -289,6 +289,19 @@ impl Lease {
         let reported_cached = self.output.usage().and_then(|usage| usage.cached_tokens);
         let cached = reported_cached.unwrap_or(self.predicted_tokens());
         self.charge(prompt.saturating_sub(cached), output);
+    }
+
+    /// Returns whether the attempt has failed, or its client has given up on a worker that seems stuck.
+    fn is_worker_at_fault(&self, end: End) -> bool {
+        if end != End::Aborted {
+            return end.failure().is_some();
+        }
+
+        let health = self.worker.health();
+        let probes = &self.dispatcher.probes;
+        health.is_down()
+            || health.is_stalled()
+            || probes.is_unreachable(&self.worker, self.started_at)
     }
 
     /// Updates the pool's mean output with a complete response. Only fair shares need it.
@@ -327,18 +340,21 @@ impl Lease {
         }
 
         // Hidden reasoning sends no events, so only the duration of the stream shows it.
-        counts.output().max(self.output_tokens_by_time())
+        let by_time = self.first_read_at.map_or(0, |since| {
+            self.output_tokens_since(since, self.token_rate())
+        });
+        counts.output().max(by_time)
     }
 
-    /// Estimates the tokens generated since the first event, from the worker's measured time per output token.
-    fn output_tokens_by_time(&self) -> u64 {
-        let Some(first_read_at) = self.first_read_at else {
-            return 0;
-        };
-
-        let elapsed = self.dispatcher.clock.since(first_read_at);
+    /// Returns the tokens per second that the worker generates for one sequence.
+    fn token_rate(&self) -> f64 {
         let measured_token_s = self.worker.learned.decoding.lock().token_s();
-        let tokens_per_s = measured_token_s.map_or(UNSEEN_TOKENS_PER_S as f64, f64::recip);
+        measured_token_s.map_or(UNSEEN_TOKENS_PER_S, f64::recip)
+    }
+
+    /// Returns the output of a request whose sequences have each generated `tokens_per_s` since a time.
+    fn output_tokens_since(&self, since: Instant, tokens_per_s: f64) -> u64 {
+        let elapsed = self.dispatcher.clock.since(since);
         let tokens = elapsed.as_secs_f64() * tokens_per_s * f64::from(self.request.sequences);
 
         (tokens as u64).min(self.request.output_tokens_max().unwrap_or(u64::MAX))
@@ -357,14 +373,16 @@ impl Lease {
             return self.output_tokens(counts);
         }
 
+        // The duration of a failed attempt says nothing about its output, because it may have hung.
         let expected = estimate.max(counts.output());
-        if self.request.api.is_none() {
+        if self.request.api.is_none() || end.failure().is_some() {
             return expected;
         }
 
-        // A client must not save tokens by leaving just before a non-streaming response arrives.
-        let elapsed = self.dispatcher.clock.since(self.started_at);
-        expected.max(UNSEEN_TOKENS_PER_S * elapsed.as_secs() * u64::from(self.request.sequences))
+        // A client must not save tokens by leaving just before a non-streaming response arrives. The time includes the
+        // wait for the first token, so a fast worker's full rate would overcharge it.
+        let tokens_per_s = self.token_rate().min(UNSEEN_TOKENS_PER_S);
+        expected.max(self.output_tokens_since(self.started_at, tokens_per_s))
     }
 
     /// Returns the ID, URL and rank of the worker to send the request to.
