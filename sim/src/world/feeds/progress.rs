@@ -4,6 +4,7 @@
 //! applied. A *subscriber* is the part of a gateway that receives those events. A *lane* is one attention group in one
 //! memory tier.
 
+use covey_crdt::stored::StoredKey;
 use covey_mesh::subscriber::FeedHealth;
 use covey_mesh::subscriber::Role;
 
@@ -79,6 +80,22 @@ impl World {
         descriptions
     }
 
+    /// Returns whether a healthy gateway's subscriber has started a generation that has not reached `feed` yet. A standby
+    /// publishes it only after a delay, and the feed then starts over.
+    fn has_unpublished_generation(&self, worker: usize, feed: &StoredKey) -> bool {
+        let subscribers = self
+            .feeds
+            .iter()
+            .filter_map(|feeds| feeds.subscribers.get(&worker))
+            .flatten();
+
+        subscribers
+            .filter(|(node, _)| self.is_healthy(**node))
+            .filter_map(|(_, subscriber)| subscriber.inner.key())
+            .filter(|key| key.incarnation == feed.incarnation && !key.generation.is_first())
+            .any(|key| key.generation > feed.generation)
+    }
+
     /// Describes the first feed on a healthy gateway that has not caught up with its engine, or that contains blocks
     /// the engine does not have. Returns an empty string if all feeds are up to date.
     pub(in crate::world) fn outdated_feed(&self) -> String {
@@ -101,7 +118,12 @@ impl World {
 
             for (_, slot, node) in self.nodes().filter(|(index, _, _)| self.is_healthy(*index)) {
                 let feed = node.replica().feed(&id);
-                if feed.is_none_or(|feed| feed.key.position != cache.position() || !feed.is_last) {
+                let is_up_to_date = feed.is_some_and(|feed| {
+                    feed.key.position == cache.position()
+                        && feed.is_last
+                        && !self.has_unpublished_generation(worker, &feed.key)
+                });
+                if !is_up_to_date {
                     let progress =
                         feed.map(|feed| (feed.key.generation, feed.key.position, feed.is_last));
                     let name = &slot.name;
