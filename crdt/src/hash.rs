@@ -68,6 +68,13 @@ impl HashKey {
         Self(bytes)
     }
 
+    /// Returns the key material, from which other secrets of the mesh can be derived.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn as_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+
     /// Returns an ID that does not reveal the key. The zero key has ID 0.
     #[must_use]
     pub fn id(&self) -> HashKeyId {

@@ -123,6 +123,9 @@ pub mod replica {
 pub mod worker {
     //! Worker records and per-worker coverage totals.
     pub use crate::state::essentials::{Essentials, StoredResponse};
+    pub use crate::state::maintenance::{
+        DISABLED, is_maintenance, maintained_worker, maintenance_id,
+    };
     pub use crate::state::record::{DRAINED, TIME_MARKER, WorkerMeta, WorkerRecord};
     pub use crate::state::worker::Totals;
 }

@@ -165,6 +165,8 @@ pub const UNLISTED_GRACE: Duration = Duration::from_mins(1);
 /// Gateways stop adding workers at half of [`WORKERS_MAX`], and this leaves room for a deployment below that. The limit
 /// counts listed workers too, so that a partition never exceeds it, however many workers are cut off.
 pub const WORKERS_KEPT: usize = WORKERS_MAX / 2 - 512;
+/// Gateways stop adding maintenance records at this many records, so that even a full mesh can disable workers.
+pub(crate) const RECORDS_MAX: u64 = WORKERS_MAX as u64 * 3 / 4;
 /// How long a gateway keeps the commands and stored responses of a replaced incarnation, in case its engine still runs.
 pub(crate) const SALVAGE_TTL: Duration = Duration::from_mins(5);
 /// Maximum number of stored responses that a gateway restores at once.

@@ -20,6 +20,7 @@ pub(crate) mod expanded;
 pub(crate) mod feed;
 pub(crate) mod hashes;
 pub(crate) mod lanes;
+pub(crate) mod maintenance;
 pub(crate) mod names;
 pub mod placed;
 pub(crate) mod record;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_mesh::input::Local;
 use covey_mesh::inspection::{Page, Query};
+use covey_mesh::net_config::Seed;
 use covey_mesh::node::Node;
 use covey_mesh::status::Status;
 use covey_mesh::summary::MeshView;
@@ -228,6 +229,13 @@ impl Mesh {
     pub fn set_secrets(&self, secrets: Secrets) {
         self.shared().secrets.send_replace(Some(secrets));
         self.shared().wake.notify_one();
+    }
+
+    /// Replaces the seeds. Existing links stay open, and a silent gateway that only a removed seed listed is no longer
+    /// missed.
+    pub fn set_seeds(&self, seeds: &[Seed]) {
+        let seeds = seeds.iter().map(Seed::to_string).collect();
+        self.shared().seeds.send_replace(Some(seeds));
     }
 
     /// Returns the results of reading and writing the saved replica.

@@ -129,7 +129,8 @@ pub enum Local {
         /// The worker.
         worker: WorkerId,
     },
-    /// An operator set a worker's labels. Labels last until the engine restarts.
+    /// An operator set the labels of a worker, which last until its engine restarts, or those of a
+    /// [maintenance record](covey_crdt::worker::maintenance_id).
     Labelled {
         /// The worker.
         worker: WorkerId,

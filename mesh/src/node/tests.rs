@@ -18,6 +18,7 @@ mod fuzz;
 mod idle;
 mod joining;
 mod large;
+mod maintenance;
 mod merges;
 mod peers;
 mod pending;

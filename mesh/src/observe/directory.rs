@@ -104,7 +104,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Records what the seeds resolve to now, and retires the silent gateways whose address has a new owner.
+    /// Records what the seeds resolve to now, and retires the silent gateways whose seed was removed, or whose address has
+    /// a new owner.
     pub(crate) fn set_seeds(&mut self, now: MonoTime, seeds: SeedView) {
         for (record, occupant) in &seeds.records {
             let (Occupant::Owner(name) | Occupant::Answered(name)) = occupant else {
@@ -120,6 +121,13 @@ impl Directory {
         }
 
         for (name, entry) in &mut self.entries {
+            // A gateway that is still running after the removal of its seed is followed by its address instead.
+            let removed_at = (entry.seed_record).and_then(|known| seeds.removed.get(&known.seed));
+            if removed_at.is_some_and(|at| entry.seen_at_ms <= signed_ms(*at + SILENT_AFTER)) {
+                entry.has_left |= entry.age(now) > SILENT_AFTER;
+                continue;
+            }
+
             let is_followed = (entry.seed_record).is_some_and(|known| seeds.follows(name, known));
             if let Some(advertised) = seeds.advertised.get(name)
                 && (advertised.is_none() || !is_followed)

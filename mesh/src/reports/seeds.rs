@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_crdt::id::GatewayName;
 use serde::{Deserialize, Serialize};
 
+use crate::time::MonoTime;
+
 /// A hash of a seed's `host:port`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -45,6 +47,8 @@ pub enum Occupant {
 pub struct SeedView {
     /// The seeds that are DNS names, and have been resolved at least once.
     pub resolved_names: BTreeSet<SeedId>,
+    /// The seeds that a reload has removed, and when.
+    pub removed: BTreeMap<SeedId, MonoTime>,
     /// Every listed address, and who is there.
     pub records: BTreeMap<SeedRecord, Occupant>,
     /// Whether every seed resolves to this gateway and to nothing else.

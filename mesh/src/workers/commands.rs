@@ -12,7 +12,7 @@ use std::sync::Arc;
 use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::op::{Op, WorkerUpdate};
 use covey_crdt::timestamp::{Hlc, Timestamp};
-use covey_crdt::worker::{DRAINED, WorkerMeta, WorkerRecord};
+use covey_crdt::worker::{DRAINED, WorkerMeta, WorkerRecord, is_maintenance};
 
 use crate::context::Context;
 use crate::log::Logs;
@@ -47,12 +47,23 @@ pub(super) fn restore_command(
         // The worker may have been removed so long ago that its tombstone is gone.
         (None, _) if logs.replica.tombstone_watermark().hlc >= given_at => return None,
         (_, Some(meta)) if !saved.incarnation.is_removed() => {
-            restore_labels(current, &saved.incarnation.boot_id, meta, has_same_engine)?
+            // Removing a maintenance record is no command. A gateway of release 0.1.0 does so if its replica is crowded.
+            let current = current.map(|record| WorkerRecord {
+                removed_at: record.removed_at.filter(|_| !is_maintenance(worker)),
+                ..record.clone()
+            });
+            restore_labels(
+                current.as_ref(),
+                &saved.incarnation.boot_id,
+                meta,
+                has_same_engine,
+            )?
         }
+        _ if is_maintenance(worker) => return None,
         _ => restore_removal(current, given_at)?,
     };
 
-    if current.is_none() && labels.is_some() && is_full(logs) {
+    if current.is_none() && labels.is_some() && !is_maintenance(worker) && is_full(logs) {
         report_dropped(ctx, DropReason::Limit);
         return None;
     }

@@ -28,12 +28,12 @@ use covey_crdt::limits::{KEYSPACES_PER_WORKER_MAX, WORKERS_MAX};
 use covey_crdt::mutant;
 use covey_crdt::op::{Op, Placement, WorkerUpdate};
 use covey_crdt::timestamp::Hlc;
-use covey_crdt::worker::{WorkerMeta, WorkerRecord};
+use covey_crdt::worker::{WorkerMeta, WorkerRecord, is_maintenance};
 
 use crate::context::Context;
 use crate::feeds::raise_watermark;
 use crate::input::{Local, counted_restarts};
-use crate::limits::{FLAP_WINDOW, FLAPS_MAX, WAITING_MAX};
+use crate::limits::{FLAP_WINDOW, FLAPS_MAX, RECORDS_MAX, WAITING_MAX};
 use crate::log::Logs;
 use crate::mesh_event::{DropReason, MeshEvent};
 use crate::time::MonoTime;
@@ -257,7 +257,8 @@ impl Workers {
 /// Returns whether the replica takes no more workers. Gateways stop at half the hard limit. At the limit itself,
 /// replicas would reject different ops depending on arrival order.
 fn is_full(logs: &Logs) -> bool {
-    logs.replica.counts().workers >= WORKERS_MAX as u64 / 2
+    let workers = logs.replica.records().filter(|(id, _)| !is_maintenance(id));
+    logs.replica.counts().workers >= WORKERS_MAX as u64 / 2 && workers.count() >= WORKERS_MAX / 2
 }
 
 fn report_dropped(ctx: &mut Context, reason: DropReason) {
@@ -271,13 +272,21 @@ fn active_record<'a>(logs: &'a Logs, worker: &WorkerId) -> Option<&'a WorkerReco
         .filter(|record| !record.incarnation.is_removed())
 }
 
-/// Replaces a worker's labels for its current incarnation.
+/// Replaces a worker's labels for its current incarnation. A missing maintenance record is created.
 fn publish_labels(ctx: &mut Context, logs: &mut Logs, worker: WorkerId, labels: Vec<Arc<str>>) {
-    let Some(record) = active_record(logs, &worker) else {
-        return report_dropped(ctx, DropReason::UnknownWorker);
+    let incarnation = match active_record(logs, &worker) {
+        Some(record) => record.incarnation.clone(),
+        None if !is_maintenance(&worker) => return report_dropped(ctx, DropReason::UnknownWorker),
+        None if logs.replica.counts().workers >= RECORDS_MAX => {
+            return report_dropped(ctx, DropReason::Limit);
+        }
+        None => {
+            let tombstone = logs.replica.record(&worker);
+            let previous =
+                tombstone.map_or_else(Incarnation::unknown, |old| old.incarnation.clone());
+            previous.next(BootId::new("maintenance").expect("the boot ID should be valid"))
+        }
     };
-
-    let incarnation = record.incarnation.clone();
     publish_update(ctx, logs, worker, incarnation, None, Some(labels));
 }
 

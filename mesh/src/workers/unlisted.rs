@@ -16,6 +16,7 @@ use covey_crdt::mutant;
 use covey_crdt::replica::Replica;
 use covey_crdt::stored::{StoredKey, StoredOp};
 use covey_crdt::timestamp::Timestamp;
+use covey_crdt::worker::is_maintenance;
 
 use crate::context::Context;
 use crate::limits::{EXPIRY_PERIOD, UNLISTED_GRACE, WORKERS_KEPT};
@@ -126,6 +127,10 @@ impl Unlisted {
     ) {
         let mut previous = std::mem::take(&mut self.absences);
         for worker in loads.unlisted(&logs.replica) {
+            if keeps_worker_out(&logs.replica, worker) {
+                continue;
+            }
+
             let mut absence = previous.remove(worker).unwrap_or(Absence {
                 since: ctx.now,
                 feed_head: None,
@@ -168,6 +173,12 @@ impl Unlisted {
             remove(ctx, logs, workers, worker);
         }
     }
+}
+
+/// Returns whether `id` is the maintenance record of a disabled worker, which only an operator may end (I25).
+fn keeps_worker_out(replica: &Replica, id: &WorkerId) -> bool {
+    let meta = replica.record(id).and_then(|record| record.meta.as_ref());
+    is_maintenance(id) && meta.is_some_and(|meta| !meta.labels.is_empty())
 }
 
 fn remove(ctx: &mut Context, logs: &mut Logs, workers: &mut Workers, worker: &WorkerId) {

@@ -86,6 +86,7 @@ impl Plan {
         plan.draw_missing_start_times();
         plan.draw_maintenance();
         plan.draw_worker_zones(plan.faults_ms);
+        plan.draw_disabled_workers();
 
         plan.events.sort_by_key(|event| event.at_ms);
         plan

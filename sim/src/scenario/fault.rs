@@ -451,6 +451,19 @@ pub enum Fault {
         #[serde(rename = "is_set")]
         is_set: bool,
     },
+    /// An operator disables or enables a worker.
+    #[serde(rename = "disable")]
+    Disable {
+        /// The operator's gateway.
+        #[serde(rename = "node")]
+        node: usize,
+        /// The worker.
+        #[serde(rename = "worker")]
+        worker: usize,
+        /// Whether the worker is disabled from now on.
+        #[serde(rename = "is_set")]
+        is_set: bool,
+    },
     /// An operator discards everything the mesh knows about a worker's cache, while the engine keeps running.
     #[serde(rename = "raise")]
     Raise {

@@ -4,6 +4,7 @@
 //! Gateways (`node`) and workers are identified by index. A [`Cut`] is a network partition. The counters record which
 //! situations a run exercised.
 
+use covey_crdt::worker::{DISABLED, maintenance_id};
 use covey_mesh::input::{Input, Local, Member};
 
 use super::World;
@@ -115,6 +116,7 @@ impl World {
             | Fault::Capacity { .. }
             | Fault::Raise { .. }
             | Fault::Label { .. }
+            | Fault::Disable { .. }
             | Fault::Reset { .. } => self.inject_worker_fault(fault),
         }
     }
@@ -196,6 +198,17 @@ impl World {
             } => {
                 let labels = Vec::from_iter(is_set.then(|| "drained".into()));
                 let worker = self.worker_ids.get(worker);
+                self.handle(node, Input::Local(Local::Labelled { worker, labels }));
+            }
+            Fault::Disable {
+                node,
+                worker,
+                is_set,
+            } => {
+                self.engines[worker].is_enable_ordered |= !is_set;
+                let labels = Vec::from_iter(is_set.then(|| DISABLED.into()));
+                let worker = maintenance_id(self.worker_ids.get(worker).name())
+                    .expect("the name should be short");
                 self.handle(node, Input::Local(Local::Labelled { worker, labels }));
             }
             Fault::Reset { node, worker } => {

@@ -11,6 +11,7 @@ use covey_mesh::node::Node;
 use super::World;
 use crate::check::invariants::i24_essentials::{Essential, KnownEssentials};
 use crate::check::invariants::i24_times::Sighting;
+use crate::check::invariants::i25_maintenance::KnownDisabled;
 
 impl World {
     /// Returns how far a node's mesh time is ahead of the true time, up to a constant.
@@ -26,6 +27,8 @@ impl World {
         let offset_ms = self.time_offset_ms(slot, node);
         let mut essentials = KnownEssentials::default();
         essentials.observe(node.replica());
+        let mut disabled = KnownDisabled::default();
+        disabled.observe(node.replica());
 
         if is_from_snapshot {
             self.times.resume(self.now_us, slot, offset_ms);
@@ -34,6 +37,7 @@ impl World {
             self.times.start(self.now_us, slot, offset_ms, has_file);
         }
         self.slots[slot].essentials = essentials;
+        self.slots[slot].disabled = disabled;
     }
 
     /// Records every gateway's time, drains and stored responses.
@@ -51,6 +55,7 @@ impl World {
         for slot in &mut self.slots {
             if let Some(node) = &slot.node {
                 slot.essentials.observe(node.replica());
+                slot.disabled.observe(node.replica());
             }
         }
     }
@@ -86,7 +91,7 @@ impl World {
         self.outcome.violations.extend(violation);
     }
 
-    /// Checks that every healthy gateway still has its drains and stored responses.
+    /// Checks that every healthy gateway still has its drains, stored responses and disabled workers (I24, I25).
     pub(super) fn check_essentials(&mut self) {
         let healthy = self.nodes().filter(|(index, ..)| self.is_healthy(*index));
         let violations: Vec<_> = healthy
@@ -94,9 +99,22 @@ impl World {
                 let excuse = |worker: &WorkerId, essential| self.may_end(worker, essential);
                 slot.essentials
                     .check(slot.name.as_str(), node.replica(), excuse)
+                    .or_else(|| {
+                        slot.disabled
+                            .check(slot.name.as_str(), node.replica(), |name| {
+                                self.was_enabled(name)
+                            })
+                    })
             })
             .collect();
         self.outcome.violations.extend(violations);
+    }
+
+    fn was_enabled(&self, name: &str) -> bool {
+        let mut engines = self.engines.iter().enumerate();
+        engines.any(|(index, engine)| {
+            engine.is_enable_ordered && self.worker_ids.get(index).name() == name
+        })
     }
 
     /// Returns whether an operator or a deployment may have ended something essential.

@@ -13,6 +13,7 @@ use super::serving::Gateway;
 use super::shutdowns::Shutdown;
 use crate::check::invariants::i22_removals::WorkerList;
 use crate::check::invariants::i24_essentials::KnownEssentials;
+use crate::check::invariants::i25_maintenance::KnownDisabled;
 use crate::check::invariants::{HighWater, LocalPending, PeerPending, ReadIndex, ReplicaSnapshot};
 use crate::kernel::Clock;
 
@@ -87,6 +88,8 @@ pub(super) struct Slot {
     pub(super) clock: Clock,
     /// The drains and stored responses that the current process has known.
     pub(super) essentials: KnownEssentials,
+    /// The workers that this process has known to be disabled.
+    pub(super) disabled: KnownDisabled,
     /// The latest mesh time that the node has had since its replica was empty.
     pub(super) latest_time: MeshMs,
     pub(super) timer_us: Option<u64>,
@@ -149,6 +152,7 @@ impl Slot {
             mono_zero_us: 0,
             clock,
             essentials: KnownEssentials::default(),
+            disabled: KnownDisabled::default(),
             latest_time: MeshMs::default(),
             timer_us: None,
             paused_until_us: None,

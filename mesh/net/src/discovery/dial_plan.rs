@@ -145,10 +145,10 @@ impl Target {
 
     /// Returns whether the latest lookup of some seed returned this address. A name often stops resolving when its last
     /// gateway is gone, so addresses that are kept after a failed lookup do not count.
-    fn is_listed(&self, seeds: &[Seed]) -> bool {
+    fn is_listed(&self, seeds: &BTreeMap<usize, Seed>) -> bool {
         self.seeds
             .iter()
-            .any(|index| seeds[*index].failing_since.is_none())
+            .any(|index| seeds[index].failing_since.is_none())
     }
 
     /// Returns whether the target at `address` has neither a link to its owner nor a dial in progress.
@@ -190,7 +190,11 @@ struct Member {
 #[derive(Debug)]
 pub(crate) struct DialPlan {
     own_replica_id: ReplicaId,
-    seeds: Vec<Seed>,
+    /// The seeds by index. An index is never reused, because a lookup of a removed seed can still be running.
+    seeds: BTreeMap<usize, Seed>,
+    next_seed_index: usize,
+    /// When each former seed was removed.
+    removed_seeds: BTreeMap<SeedId, MonoTime>,
     targets: BTreeMap<SocketAddr, Target>,
     members: BTreeMap<ReplicaId, Member>,
     /// State of the random number generator behind [`Self::jittered`].
@@ -200,28 +204,53 @@ pub(crate) struct DialPlan {
 impl DialPlan {
     /// Creates a plan in which every seed is due for a DNS lookup. `jitter` seeds the random number generator.
     pub(crate) fn new(own_replica_id: ReplicaId, seeds: &[String], jitter: u64) -> Self {
-        let seeds = seeds.iter().map(|text| Seed {
-            text: text.clone(),
-            next_at: MonoTime::default(),
-            backoff: BACKOFF_MIN,
-            is_resolving: false,
-            lookup: None,
-            failing_since: None,
-        });
-
-        Self {
+        let mut plan = Self {
             own_replica_id,
-            seeds: seeds.collect(),
+            seeds: BTreeMap::new(),
+            next_seed_index: 0,
+            removed_seeds: BTreeMap::new(),
             targets: BTreeMap::new(),
             members: BTreeMap::new(),
             jitter,
+        };
+        plan.set_seeds(seeds, MonoTime::default());
+        plan
+    }
+
+    /// Replaces the seeds. Those that stay keep their addresses and their schedule, and existing links are not affected.
+    pub(crate) fn set_seeds(&mut self, texts: &[String], now: MonoTime) {
+        let is_removed = |_: &usize, seed: &mut Seed| !texts.contains(&seed.text);
+        for (index, seed) in self.seeds.extract_if(.., is_removed) {
+            self.removed_seeds
+                .insert(SeedId(short_hash(&seed.text)), now);
+            for target in self.targets.values_mut() {
+                target.seeds.remove(&index);
+            }
+        }
+
+        for text in texts {
+            if self.seeds.values().any(|seed| seed.text == *text) {
+                continue;
+            }
+
+            let seed = Seed {
+                text: text.clone(),
+                next_at: now,
+                backoff: BACKOFF_MIN,
+                is_resolving: false,
+                lookup: None,
+                failing_since: None,
+            };
+            self.removed_seeds.remove(&SeedId(short_hash(text)));
+            self.seeds.insert(self.next_seed_index, seed);
+            self.next_seed_index += 1;
         }
     }
 
     /// Returns the actions that are due and records them as in progress.
     pub(crate) fn due(&mut self, now: MonoTime) -> DueActions {
         let mut due = DueActions::default();
-        for (index, seed) in self.seeds.iter_mut().enumerate() {
+        for (&index, seed) in &mut self.seeds {
             if !seed.is_resolving && seed.next_at <= now {
                 seed.is_resolving = true;
                 due.seeds.push((index, seed.text.clone()));
@@ -255,7 +284,7 @@ impl DialPlan {
     pub(crate) fn next_due(&self) -> Option<MonoTime> {
         let seeds = self
             .seeds
-            .iter()
+            .values()
             .filter(|seed| !seed.is_resolving)
             .map(|seed| seed.next_at);
         let targets = self
@@ -284,8 +313,11 @@ impl DialPlan {
     /// Records the result of a seed's DNS lookup and schedules the next one. After a failed lookup, the previous
     /// addresses are kept.
     pub(crate) fn on_resolved(&mut self, index: usize, lookup: Lookup, now: MonoTime) {
-        let wait = self.jittered(self.seeds[index].backoff);
-        let seed = &mut self.seeds[index];
+        let Some(backoff) = self.seeds.get(&index).map(|seed| seed.backoff) else {
+            return;
+        };
+        let wait = self.jittered(backoff);
+        let seed = self.seed_mut(index);
         seed.is_resolving = false;
         seed.next_at = now + wait;
         seed.backoff = next_backoff(seed.backoff);
@@ -305,7 +337,7 @@ impl DialPlan {
                 target.silent_since = now;
             }
         }
-        self.seeds[index].failing_since = None;
+        self.seed_mut(index).failing_since = None;
 
         for (address, target) in &mut self.targets {
             if !lookup.others.contains(address) {
@@ -317,7 +349,11 @@ impl DialPlan {
                 target.seeds.insert(index);
             }
         }
-        self.seeds[index].lookup = Some(lookup);
+        self.seed_mut(index).lookup = Some(lookup);
+    }
+
+    fn seed_mut(&mut self, index: usize) -> &mut Seed {
+        self.seeds.get_mut(&index).expect("the seed should exist")
     }
 
     /// Returns whether `address` is a seed's, as opposed to one that is only remembered.
@@ -591,7 +627,7 @@ impl DialPlan {
 
     /// Brings the next lookup of every seed forward to `at`.
     fn resolve_again(&mut self, at: MonoTime) {
-        for seed in &mut self.seeds {
+        for seed in self.seeds.values_mut() {
             seed.backoff = BACKOFF_MIN;
             seed.next_at = seed.next_at.min(at);
         }
@@ -632,10 +668,12 @@ impl DialPlan {
         advertised: Option<SocketAddr>,
     ) -> Option<SeedView> {
         let mut view = SeedView {
-            lists_only_self: !self.seeds.is_empty(),
+            // A gateway whose last seed was removed stops expecting peers.
+            lists_only_self: self.next_seed_index > 0,
+            removed: self.removed_seeds.clone(),
             ..SeedView::default()
         };
-        for seed in &self.seeds {
+        for seed in self.seeds.values() {
             let Some(lookup) = &seed.lookup else {
                 view.lists_only_self = false;
                 continue;
@@ -663,7 +701,7 @@ impl DialPlan {
             }
         }
 
-        let has_failures = self.seeds.iter().any(|seed| seed.failing_since.is_some());
+        let has_failures = self.seeds.values().any(|seed| seed.failing_since.is_some());
         if !self.seeds.is_empty() && !has_failures && view.records.is_empty() {
             return None;
         }

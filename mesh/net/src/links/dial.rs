@@ -62,7 +62,7 @@ pub(crate) async fn dial_all(context: Arc<NetContext>, endpoint: Endpoint) {
     }
 }
 
-/// Resolves the seed at position `index` in the configuration, and reports its addresses to the plan.
+/// Resolves the seed that has `index` in the plan, and reports its addresses to the plan.
 async fn resolve(context: Arc<NetContext>, index: usize, seed: String) {
     let addresses = look_up(&context, &seed, "a seed").await;
 

@@ -51,6 +51,7 @@ pub(crate) struct Network {
     /// Tasks that should run forever. If one returns, its result is its name for the error message.
     tasks: JoinSet<&'static str>,
     secrets: watch::Receiver<Option<Secrets>>,
+    seeds: watch::Receiver<Option<Vec<String>>>,
 }
 
 impl Network {
@@ -95,7 +96,10 @@ impl Network {
             platform: Arc::clone(&shared.platform),
             counters: Arc::clone(&shared.counters),
         });
-        let plan = DialPlan::new(replica_id, &resources.config.seeds, random_seed(platform));
+        let mut seeds = shared.seeds.subscribe();
+        let replaced_seeds = seeds.borrow_and_update().clone();
+        let current_seeds = replaced_seeds.as_ref().unwrap_or(&resources.config.seeds);
+        let plan = DialPlan::new(replica_id, current_seeds, random_seed(platform));
         let context = Arc::new(NetContext::new(
             local,
             Arc::clone(shared),
@@ -112,7 +116,7 @@ impl Network {
             "membership"
         });
 
-        debug!(%replica_id, bound = %resources.address.bound, seeds = ?resources.config.seeds, "network opened");
+        debug!(%replica_id, bound = %resources.address.bound, seeds = ?current_seeds, "network opened");
         Ok(Self {
             context,
             events,
@@ -121,6 +125,7 @@ impl Network {
             endpoint,
             tasks,
             secrets,
+            seeds,
         })
     }
 
@@ -128,7 +133,7 @@ impl Network {
         self.secrets.has_changed().unwrap_or(false)
     }
 
-    /// Renews the certificate if the secrets have changed.
+    /// Applies new seeds, and renews the certificate if the secrets have changed.
     ///
     /// Returns an error if a background task has exited, in which case the network must be restarted.
     pub(crate) fn tick(&mut self) -> Result<(), String> {
@@ -137,6 +142,13 @@ impl Network {
                 Ok(task) => format!("the {task} task exited unexpectedly"),
                 Err(error) => format!("a background task failed: {error}"),
             });
+        }
+
+        if self.seeds.has_changed().unwrap_or(false)
+            && let Some(seeds) = &*self.seeds.borrow_and_update()
+        {
+            self.context.plan().set_seeds(seeds, self.context.now());
+            self.context.plan_changed.notify_one();
         }
 
         if self.has_new_secrets() {

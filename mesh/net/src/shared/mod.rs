@@ -154,6 +154,8 @@ pub(crate) struct Shared {
     pub(crate) directory: ArcSwap<Directory>,
     /// The latest secrets, or `None` while the initial ones still apply.
     pub(crate) secrets: watch::Sender<Option<Secrets>>,
+    /// The latest seeds, or `None` while the initial ones still apply.
+    pub(crate) seeds: watch::Sender<Option<Vec<String>>>,
     pub(crate) saved: ArcSwap<SavedState>,
     /// How many mesh threads have started since the last save. This detects a state file that causes a crash loop.
     pub(crate) restores: AtomicU64,
@@ -179,6 +181,7 @@ impl Shared {
             refusals: Refusals::default(),
             directory: ArcSwap::default(),
             secrets: watch::Sender::new(None),
+            seeds: watch::Sender::new(None),
             saved: ArcSwap::default(),
             restores: AtomicU64::new(0),
             watchdog: OnceLock::new(),

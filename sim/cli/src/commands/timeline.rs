@@ -355,7 +355,31 @@ fn describe_worker_fault(fault: Fault) -> Option<String> {
         Fault::Capacity { worker, tokens } => {
             format!("w{worker} reports a capacity of {tokens} tokens")
         }
+        Fault::Add { worker } => format!("w{worker} is added"),
+        Fault::Drain { worker, .. } => format!("w{worker} is drained"),
+        Fault::BlockOwner { worker, for_ms } => {
+            format!("a gateway that probes w{worker} cannot reach it for {for_ms} ms")
+        }
+        Fault::FreezeOwners { worker, for_ms } => {
+            format!("the gateways that probe w{worker} are suspended for {for_ms} ms")
+        }
+        Fault::Undrain { worker } => format!("w{worker} stops draining"),
 
+        Fault::SlowDown { worker, percent } => {
+            format!("w{worker}'s step time changes by {percent:+} %")
+        }
+        Fault::Surge { percent } => format!("the load changes by {percent:+} %"),
+        _ => return describe_command(fault),
+    })
+}
+
+/// Describes an operator's command about a worker. Returns `None` for other kinds of fault.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "`describe_fault` tries the other kinds"
+)]
+fn describe_command(fault: Fault) -> Option<String> {
+    Some(match fault {
         Fault::Reset { node, worker } => format!(
             "an operator at {} discards w{worker}'s placements",
             node_name(node)
@@ -371,20 +395,14 @@ fn describe_worker_fault(fault: Fault) -> Option<String> {
                 node_name(node)
             )
         }
-        Fault::Add { worker } => format!("w{worker} is added"),
-        Fault::Drain { worker, .. } => format!("w{worker} is drained"),
-        Fault::BlockOwner { worker, for_ms } => {
-            format!("a gateway that probes w{worker} cannot reach it for {for_ms} ms")
+        Fault::Disable {
+            node,
+            worker,
+            is_set,
+        } => {
+            let verb = if is_set { "disables" } else { "enables" };
+            format!("an operator at {} {verb} w{worker}", node_name(node))
         }
-        Fault::FreezeOwners { worker, for_ms } => {
-            format!("the gateways that probe w{worker} are suspended for {for_ms} ms")
-        }
-        Fault::Undrain { worker } => format!("w{worker} stops draining"),
-
-        Fault::SlowDown { worker, percent } => {
-            format!("w{worker}'s step time changes by {percent:+} %")
-        }
-        Fault::Surge { percent } => format!("the load changes by {percent:+} %"),
         Fault::Raise { node, worker } => format!(
             "an operator at {} discards all coverage for w{worker}",
             node_name(node)

@@ -21,6 +21,7 @@ pub(crate) mod i22_removals;
 pub(crate) mod i23_commands;
 pub(crate) mod i24_essentials;
 pub(crate) mod i24_times;
+pub(crate) mod i25_maintenance;
 mod i2_bounds;
 mod i2_top_k;
 mod i3_prefix_closed;

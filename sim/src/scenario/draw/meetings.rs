@@ -43,6 +43,7 @@ impl Plan {
 
         plan.draw_worker_history(&mut random);
         plan.draw_removals();
+        plan.draw_disabled_workers();
         plan.events.sort_by_key(|event| event.at_ms);
         plan
     }

@@ -194,6 +194,26 @@ impl Plan {
         }
     }
 
+    /// Sometimes disables workers, and enables some of them again. Clients would be left without workers.
+    pub(super) fn draw_disabled_workers(&mut self) {
+        let Some(mut random) = self.enable_with_chance("disabled workers", 0.3) else {
+            return;
+        };
+        if self.serving.is_some() {
+            return;
+        }
+
+        for _ in 0..random.between(1, 6) {
+            let at_ms = self.draw_time_ms(&mut random);
+            let command = Fault::Disable {
+                node: random.index(self.nodes),
+                worker: random.index(self.workers),
+                is_set: random.chance(0.75),
+            };
+            self.schedule(at_ms, command);
+        }
+    }
+
     /// Draws operator commands that set or remove a worker label.
     pub(super) fn draw_labels(&mut self) {
         let Some(mut random) = self.enable_with_chance("labels", 0.5) else {

@@ -7,6 +7,8 @@ use std::path::Path;
 
 use covey_mesh::limits::GATEWAYS_MAX;
 
+use covey_status::small_file::{self, SETTINGS_MIB_MAX};
+
 use super::error::{FileError, KeyError, in_range};
 use super::expect::RunMode;
 use super::keys::{Keys, NetworkKeys};
@@ -49,7 +51,8 @@ impl Description {
     /// # Errors
     /// Fails if the file or its trace cannot be read, or a key is invalid.
     pub fn read(path: &Path, overrides: Overrides<'_>) -> Result<Self, FileError> {
-        let text = std::fs::read_to_string(path).map_err(|error| FileError::io(path, &error))?;
+        let text = small_file::read(path, SETTINGS_MIB_MAX)
+            .map_err(|error| FileError::io(path, &error))?;
         Self::parse(&text, path, overrides)
     }
 
