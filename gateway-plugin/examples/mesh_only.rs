@@ -3,33 +3,32 @@
 //! Each input line holds the token IDs of one prompt. The program prints the worker that it would choose, and how many
 //! of the tokens that worker can reuse.
 
+use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::error::Error;
 use std::io::{BufRead, Write, stdin, stdout};
 
 use covey::{
-    Config, End, EngineMetrics, Member, MeshSettings, ModelName, Prompt, SecretFile, UnknownWorker,
-    WorkerId, WorkerSpec,
+    Config, End, EngineMetrics, Member, MeshSettings, ModelName, Prompt, SecretFile, WorkerSpec,
+    WorkerStatus,
 };
 
-/// Routes one prompt, and returns its worker with the tokens that it can reuse there.
-fn route(
-    member: &Member,
-    prompt: Prompt<'_>,
-    next_in_turn: &WorkerId,
-) -> Result<(WorkerId, u64), UnknownWorker> {
-    let lookup = member.lookup(prompt);
+/// The program contacts no worker, so it pretends that the latest requests are still running.
+const IN_FLIGHT_MAX: usize = 16;
+/// How many more requests than the least busy worker a worker may have, and still be chosen for its cache.
+const IMBALANCE_MAX: u32 = 4;
 
-    // The policy is yours. This one takes the longest prefix, and falls back to round robin.
-    let (worker, reused_tokens) = match lookup.holders.first() {
-        Some(best) => (&best.worker, best.tokens()),
-        None => (next_in_turn, 0),
-    };
+/// The policy is yours. This one takes the longest prefix among the eligible workers that are not too busy. Without the
+/// limit on the load, a shared system prompt would draw every request to one worker.
+fn choose(mut workers: Vec<WorkerStatus>) -> Option<WorkerStatus> {
+    workers.retain(|status| status.eligibility.is_ok());
+    let fewest_requests = workers.iter().map(|status| status.requests).min()?;
 
-    let lease = member.record(&lookup, worker)?;
-    // A real gateway would send the request here. If that failed, it would just drop the lease.
-    lease.finish(End::Completed);
-
-    Ok((worker.clone(), reused_tokens))
+    workers.retain(|status| status.requests <= fewest_requests + IMBALANCE_MAX);
+    workers.sort_by_key(|status| status.requests);
+    workers
+        .into_iter()
+        .min_by_key(|status| Reverse(status.reusable_tokens))
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -70,13 +69,29 @@ pub(crate) fn run(
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 
-    for (line, next) in input.lines().zip(workers.iter().cycle()) {
+    let mut in_flight = VecDeque::new();
+    for line in input.lines() {
         let tokens: Vec<u32> = line?
             .split_whitespace()
             .map(str::parse)
             .collect::<Result<_, _>>()?;
-        let (worker, reused_tokens) = route(&member, Prompt::tokens(model, &tokens), &next.id)?;
-        writeln!(output, "{worker} {reused_tokens}")?;
+        let lookup = member.lookup(Prompt::tokens(model, &tokens));
+        let Some(chosen) = choose(lookup.workers()) else {
+            writeln!(output, "no worker is eligible")?;
+            continue;
+        };
+
+        let mut lease = member.record(&lookup, &chosen.worker)?;
+        // A real gateway would send the request here. If that failed, it would just drop the lease.
+        lease.first_token();
+        writeln!(output, "{} {}", chosen.worker, chosen.reusable_tokens)?;
+
+        in_flight.push_back(lease);
+        if in_flight.len() > IN_FLIGHT_MAX
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            oldest.finish(End::Completed);
+        }
     }
 
     member.leave().wait();

@@ -196,7 +196,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: workers keep restarting"
           description: "Each restart breaks running streams and empties a cache."
-          action: "Read the log of the engine's previous run. `covey workers drain` takes the worker out."
+          action: "Read the log of the engine's previous run. `covey workers disable` keeps the worker out."
           runbook: "gateway-plugin/docs/runbook.md#crash_loop"
           where: *where
           since: *since

@@ -24,8 +24,12 @@
 //!
 //! // For each request.
 //! let lookup = member.lookup(Prompt::tokens("my-model", tokens));
-//! let chosen = lookup.holders.first().map_or(&worker, |holder| &holder.worker);
-//! let mut lease = member.record(&lookup, chosen)?;
+//! let eligible = lookup.workers().into_iter().filter(|status| status.eligibility.is_ok());
+//! // Minimize the tokens left to compute, and charge each running request as 500 more.
+//! let chosen = eligible.min_by_key(|status| {
+//!     tokens.len() as u64 - status.reusable_tokens + status.queued_tokens + 500 * u64::from(status.requests)
+//! });
+//! let mut lease = member.record(&lookup, &chosen.ok_or("no worker is eligible")?.worker)?;
 //! // Send the request to that worker, and report its progress.
 //! lease.first_token();
 //! lease.finish(End::Completed);
@@ -77,10 +81,11 @@ pub use covey_mesh_net::{NetConfig, SecretFile, Secrets, StateConfig};
 pub use covey_prompt::{Api, Content, Request, Subset, Tenant, Usage, Work};
 #[cfg(feature = "tokens")]
 pub use covey_prompt::{Tokenizer, TokenizerOptions};
+pub use covey_router::workers::Ineligible;
 pub use covey_router::{
     ANY_MODEL, Config, Dispatch, End, Endpoint, EngineMetrics, Failure, Holder, InvalidConfig,
     KvEventSource, Lease, LimitReached, MeshSettings, Permit, Policy, RateLimits, Rejection, Role,
-    RoutingMode, TokenSettings, Transfer, UnknownWorker, WorkerSpec,
+    RoutingMode, TokenSettings, Transfer, UnknownWorker, WorkerSpec, WorkerStatus,
 };
 
 pub use self::member::{IntoRequest, Leaving, Lookup, Member, Prompt};

@@ -1,4 +1,5 @@
-//! `covey-live lookup`: measures [`Member::lookup`], from a slice of token IDs to the list of holders.
+//! `covey-live lookup`: measures [`Member::lookup`], from a slice of token IDs to the list of holders, and
+//! to the eligibility and load of every worker.
 //!
 //! The baseline writes the same IDs as a JSON request, and looks that up. Both ways take turns, so that machine noise
 //! affects them equally. This is not part of `covey-benches`, because a member needs the mesh's networking crates.
@@ -44,6 +45,7 @@ pub(super) async fn run() -> Result<ExitCode> {
 
     let mut direct_times = Vec::new();
     let mut json_times = Vec::new();
+    let mut status_times = Vec::new();
     for index in 0..LOOKUPS {
         let tokens = conversation(index % WORKERS);
         direct_times.push(time(|| member.lookup(Prompt::tokens(MODEL, &tokens)))?);
@@ -51,9 +53,17 @@ pub(super) async fn run() -> Result<ExitCode> {
         // Use another conversation, whose index entries are not in the CPU's caches yet either.
         let tokens = conversation((index + WORKERS / 2) % WORKERS);
         json_times.push(time(|| look_up_as_json(&member, &tokens))?);
+
+        let tokens = conversation((index + WORKERS / 4) % WORKERS);
+        status_times.push(time(|| {
+            let lookup = member.lookup(Prompt::tokens(MODEL, &tokens));
+            std::hint::black_box(lookup.workers());
+            lookup
+        })?);
     }
 
     let direct_median = report("token IDs", direct_times)?;
+    report("with `workers`", status_times)?;
     let json_median = report("by way of JSON", json_times)?;
     let ratio = direct_median.div_duration_f64(json_median);
     let line = format!("ratio of the medians: {ratio:.3} (at most {RATIO_MAX})\n");

@@ -4,7 +4,7 @@ import { el } from './dom';
 export const TERMS = {
   // Requests.
   serving:
-    'Served: workers are available and few requests fail. Waiting: all workers are starting, drained or asleep. Slow: requests are queueing or missing the SLO. Failing: some requests fail. Outage: all requests fail. Unknown: there is no data, or no request has succeeded yet.',
+    'Served: workers are available and few requests fail. Waiting: all workers are starting, drained, disabled or asleep. Slow: requests are queueing or missing the SLO. Failing: some requests fail. Outage: all requests fail. Unknown: there is no data, or no request has succeeded yet.',
   requests:
     'Requests finished per second, across all gateways. Client error: status 3xx or 4xx. Empty: status 2xx without output. Overloaded: shed by a gateway. Timed out: the client gave up before the first token. Client errors and empty responses count as failed only for clients that were recently served, and rate limiting never does.',
   'output tokens': 'Tokens generated per second, across all models.',

@@ -312,7 +312,7 @@ export type VerdictView = {
   missing: number,
 };
 
-export type WorkerState = "up" | "starting" | "drained" | "asleep" | "down" | "stalled" | "ejected";
+export type WorkerState = "up" | "starting" | "drained" | "disabled" | "asleep" | "down" | "stalled" | "ejected";
 
 export type ZoneDemand = {
   zone: string,

@@ -36,7 +36,8 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
         is_trusted_proxy: false,
         is_only_key: false,
         name: "key".to_owned(),
-        secret: Secret::new("secret"),
+        secrets: Vec::new(),
+        salt_key: Secret::new("secret"),
         limits: Default::default(),
         weight: 1.0,
         models: None,
@@ -59,7 +60,7 @@ pub fn apply_rules(body: &[u8]) -> Option<Vec<u8>> {
     }
 
     let mut isolation = rules.isolation?;
-    isolation.plan(&key, Object::parse(&forwarded).as_ref());
+    isolation.plan(&key, Object::parse(&forwarded).as_ref(), None);
     isolation.salting_edit()?.clone().apply(&mut forwarded);
     Some(forwarded)
 }

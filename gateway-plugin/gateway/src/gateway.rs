@@ -78,7 +78,9 @@ impl Gateway {
             budgets,
             services: Arc::clone(&services),
             rotation: Mutex::new(Rotation::new(&initial)),
+            credential_errors: Mutex::default(),
             telemetry: Arc::clone(&telemetry),
+            upstream: Arc::clone(&frontend.upstream),
         });
 
         Self {

@@ -5,23 +5,20 @@
 
 use std::fmt::Display;
 use std::io::Write;
-use std::path::Path;
 use std::process::ExitCode;
 
 use crate::cli::args::{Cli, Command, WorkersCommand};
 use crate::cli::gateway::GatewayArgs;
-use crate::config::{Config, ConfigError, ConfigSource, LogFormat};
-use crate::telemetry::ACCESS_TARGET;
+use crate::config::{Config, ConfigError, ConfigSource};
+use crate::telemetry::logging;
 #[cfg(feature = "otel")]
 use crate::telemetry::otel;
 use crate::{app, cli};
 use covey_command_line::{COULD_NOT_RUN, exit_code};
 use serde_json::json;
-use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
-use tracing_subscriber::fmt::format::FmtSpan;
+use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 /// How many tasks a busy runtime thread polls before it checks for I/O events.
 ///
@@ -174,9 +171,10 @@ fn serve(
     };
 
     if let Some(subject) = checked {
-        let state = config.covey.mesh.state.as_ref();
-        let unwritable = state.and_then(|state| state_dir_warning(&state.dir));
-        for warning in config.warnings().into_iter().chain(unwritable) {
+        if let Err(error) = app::check(&config) {
+            return fail(&error);
+        }
+        for warning in config.warnings() {
             eprintln!("covey {name}: warning: {warning}");
         }
         print(&format!("{subject} is valid: {}\n", config.summary()));
@@ -204,48 +202,6 @@ fn serve(
     }
 }
 
-/// Returns a warning if the state directory is not writable.
-///
-/// This is not an error: the check may run as a different user, and systemd runs it before every reload, which a failed
-/// disk must not block.
-fn state_dir_warning(dir: &Path) -> Option<String> {
-    // Probe the nearest existing ancestor, because creating the directory here could give it the wrong owner.
-    let existing = dir
-        .ancestors()
-        .find(|ancestor| ancestor.exists())
-        .unwrap_or(Path::new("."));
-    let probe = existing.join(format!(".covey-check-{}", std::process::id()));
-    let result = std::fs::File::create_new(&probe).and_then(|_| std::fs::remove_file(&probe));
-
-    let error = result.err()?;
-    let dir = dir.to_owned();
-    Some(covey_mesh_net::StartError::StateDir { dir, error }.to_string())
-}
-
-/// Receives log events and spans.
-type LogLayer = Box<dyn Layer<Registry> + Send + Sync>;
-
-/// Builds the layer that formats log lines, including one for each span that closes. `writer` uses a background thread,
-/// so a blocked standard error drops lines instead of stalling requests.
-fn log_lines(config: &Config, writer: NonBlocking) -> LogLayer {
-    let filter = EnvFilter::try_new(&config.log.filter)
-        .expect("the log filter should have been validated with the configuration");
-    // The access log depends only on `log.access`, so the level filter must let it through.
-    let access = format!("{ACCESS_TARGET}=info").parse();
-    let filter = filter.add_directive(access.expect("the access log directive should be valid"));
-
-    let lines = tracing_subscriber::fmt::layer()
-        .with_writer(writer)
-        .with_span_events(FmtSpan::CLOSE);
-    match config.log.format {
-        LogFormat::Text => lines
-            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-            .with_filter(filter)
-            .boxed(),
-        LogFormat::Json => lines.json().with_filter(filter).boxed(),
-    }
-}
-
 /// Logging ends when this is dropped.
 struct LogGuards {
     _lines: WorkerGuard,
@@ -257,7 +213,7 @@ struct LogGuards {
 #[cfg(feature = "otel")]
 fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
-    let mut layers: Vec<LogLayer> = vec![log_lines(config, writer)];
+    let mut layers = logging::layers(&config.log, &writer);
     let mut guards = LogGuards {
         _lines: guard,
         _traces: None,
@@ -265,7 +221,7 @@ fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
 
     if let Some(traces) = &config.traces {
         let (layer, exporting) = otel::start(config, traces)?;
-        layers.push(layer.boxed());
+        layers.push(Box::new(layer));
         guards._traces = Some(exporting);
     }
 
@@ -277,7 +233,7 @@ fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
 fn start_logging(config: &Config) -> Result<LogGuards, std::convert::Infallible> {
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
     tracing_subscriber::registry()
-        .with(log_lines(config, writer))
+        .with(logging::layers(&config.log, &writer))
         .init();
     Ok(LogGuards { _lines: guard })
 }

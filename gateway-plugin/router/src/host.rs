@@ -11,6 +11,7 @@ use std::time::Duration;
 use covey_crdt::change::{AppliedPlacement, Change, FeedView, WorkerView};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::table::Table;
+use covey_crdt::worker::maintained_worker;
 use covey_mesh::host::Host;
 use covey_mesh::input::{Load, PendingHashes, Register};
 use covey_mesh::mesh_event::MeshEvent;
@@ -118,6 +119,12 @@ impl MeshHost {
             return;
         }
 
+        if let Change::Worker(record) = &change
+            && let Some(name) = maintained_worker(&record.worker)
+        {
+            return self.maintenance_changed(name, record);
+        }
+
         if let Change::Feed { worker, feed } = &change {
             self.feed_changed(worker, feed.as_deref());
         } else if let Change::Worker(record) = &change {
@@ -176,6 +183,15 @@ impl MeshHost {
         if let Some(subscriptions) = &self.subscriptions {
             self.fleet.record_feed(id, feed, self.block_tokens);
             subscriptions.feed(id, feed);
+        }
+    }
+
+    /// Handles a change in the maintenance record of the worker `name`. The record's removal enables nothing (I25).
+    fn maintenance_changed(&self, name: &str, record: &WorkerView) {
+        if !record.incarnation.is_removed() {
+            let drain = Drain::from_maintenance(record);
+            self.view.record_drain(drain);
+            self.fleet.set_maintenance(name, drain);
         }
     }
 
@@ -292,7 +308,7 @@ impl MeshHost {
             Some(Topic::UsageRequest) => self.accounts.receive_request(value),
             Some(Topic::Probe(id)) => self.owners.receive_probe_results(id, peer, value),
             Some(Topic::Description(id)) => self.owners.receive_description(id, peer, value),
-            Some(Topic::WebSockets(_)) => self.writer.register(peer, register),
+            Some(Topic::WebSockets(_) | Topic::Settings) => self.writer.register(peer, register),
             Some(Topic::Stalled) => {
                 self.registers.set_stalled(peer, !value.is_empty());
                 self.owners.notify_all();
@@ -357,13 +373,9 @@ impl MeshHost {
         }
 
         // A draining engine can fail its health checks on purpose, and the drain waits for its requests.
-        let is_draining = worker.is_drained()
-            || self
-                .index
-                .load()
-                .record(worker)
-                .and_then(Drain::from_record)
-                .is_some();
+        let index = self.index.load();
+        let is_draining =
+            worker.is_drained() || worker.operator_drain(index.record(worker)).is_some();
         if is_draining {
             worker.local_load()
         } else {

@@ -54,7 +54,7 @@ pub use self::router::Router;
 pub use self::scheduler::{OUTAGE_GRACE, QueueLengths};
 pub use self::scoring::{
     Candidate, Decision, Holder, Outcome, PendingCounts, Prediction, Reason, ScoreTerms, Shadow,
-    Wait, eviction_cost,
+    Wait, WorkerStatus, eviction_cost,
 };
 pub use self::slo::{PartialSlo, Slo};
 pub use self::tenants::{Allowance, Limit, LimitReached, Permit, RateLimiter, RateLimits, Shares};

@@ -36,6 +36,8 @@ pub(crate) enum Topic {
     WebSockets(u64),
     /// Present while the gateway's mesh thread is running but its other tasks are stalled.
     Stalled,
+    /// The gateway's settings, which its peers compare with their own.
+    Settings,
 }
 
 impl Topic {
@@ -50,6 +52,7 @@ impl Topic {
             Self::Description(id) => format!("models/{id:x}"),
             Self::WebSockets(id) => format!("websockets/{id:x}"),
             Self::Stalled => "stalled/0".to_owned(),
+            Self::Settings => "settings/0".to_owned(),
         }
     }
 
@@ -67,6 +70,7 @@ impl Topic {
             "models" => Some(Self::Description(id)),
             "websockets" => Some(Self::WebSockets(id)),
             "stalled" => Some(Self::Stalled),
+            "settings" => Some(Self::Settings),
             _ => None,
         }
     }

@@ -25,9 +25,11 @@ use crate::registers::Topic;
 use crate::rejection::{Rejection, UnknownWorker};
 use crate::request::{Dispatch, Dispatcher, Lease};
 use crate::scheduler::{Environment, Limits, QueueLengths, Schedulers};
-use crate::scoring::{Attempt, Holder, PendingCounts, Scorer, find_holders};
+use crate::scoring::{
+    Attempt, Holder, PendingCounts, Scorer, WorkerStatus, find_holders, find_statuses,
+};
 use crate::tenants::{Accounts, RateLimiter};
-use crate::workers::{Drain, Fleet, FleetSnapshot, Ineligible, ModelCard, Pool, Worker};
+use crate::workers::{Fleet, FleetSnapshot, Ineligible, ModelCard, Pool, Worker};
 
 /// Maximum size of a body that is encoded without delaying other requests: 8 KiB of new text take about 2 ms.
 const SHORT_BYTES_MAX: usize = 8 << 10;
@@ -250,6 +252,12 @@ impl Router {
         find_holders(&self.scorer, &self.config.load(), request)
     }
 
+    /// Returns the eligibility and the load of every listed worker, for a request that has these [`Self::holders`].
+    #[must_use]
+    pub fn worker_statuses(&self, request: &Request, holders: &[Holder]) -> Vec<WorkerStatus> {
+        find_statuses(&self.scorer, &self.clock, request, holders)
+    }
+
     /// Starts an attempt at a worker that the driver has chosen with its own policy, whatever that worker's state.
     ///
     /// # Errors
@@ -367,7 +375,8 @@ impl Router {
             | Topic::RelayedUsage(_)
             | Topic::UsageRequest
             | Topic::WebSockets(_)
-            | Topic::Stalled => true,
+            | Topic::Stalled
+            | Topic::Settings => true,
         });
     }
 
@@ -456,13 +465,26 @@ impl Router {
         self.dispatcher.eligibility(worker)
     }
 
-    /// Returns whether an operator has drained or removed a worker. A pod that is merely not ready does not count.
+    /// Returns whether an operator has drained, disabled or removed a worker. A pod that is merely not ready does not
+    /// count.
     #[must_use]
     pub fn is_in_maintenance(&self, worker: &Worker) -> bool {
         let index = self.link.index_snapshot();
-        index.record(worker).is_some_and(|record| {
-            record.incarnation.is_removed() || Drain::from_record(record).is_some()
-        })
+        let record = index.record(worker);
+        let is_removed = record.is_some_and(|record| record.incarnation.is_removed());
+        is_removed || worker.operator_drain(record).is_some()
+    }
+
+    /// Tells the router which base models each worker served before this gateway started. They only explain failures, and
+    /// no request is routed by them. Only the first call has an effect.
+    pub fn set_earlier_models(&self, by_worker: BTreeMap<String, BTreeSet<String>>) {
+        self.fleet.earlier_models.get_or_init(|| by_worker);
+    }
+
+    /// Returns what [`Self::set_earlier_models`] says about a worker, unless its current models are known.
+    #[must_use]
+    pub fn earlier_models(&self, worker: &Worker) -> Option<&BTreeSet<String>> {
+        self.fleet.earlier_models_of(worker)
     }
 
     /// Returns the number of listed workers whose first health check and probe have not been applied yet.

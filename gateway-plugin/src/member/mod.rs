@@ -200,8 +200,26 @@ impl Member {
         self.router().link().set_drain(worker, None)
     }
 
+    /// Keeps a worker out of service on all gateways, with all its data-parallel ranks, until [`Self::enable_worker`].
+    /// Unlike a drain, this outlasts engine restarts and gaps in service discovery. Returns `false` if the mesh thread is
+    /// busy, or if the worker's name is longer than 244 bytes.
+    #[must_use]
+    pub fn disable_worker(&self, worker: &WorkerId, grace: Duration) -> bool {
+        let drain = Drain::new(grace, self.router().clock());
+        self.router()
+            .link()
+            .set_maintenance(worker.name(), Some(drain))
+            == Ok(true)
+    }
+
+    /// Ends [`Self::disable_worker`]. Returns `false` if the mesh thread is busy.
+    #[must_use]
+    pub fn enable_worker(&self, worker: &WorkerId) -> bool {
+        self.router().link().set_maintenance(worker.name(), None) == Ok(true)
+    }
+
     /// Finds the workers that have a prefix of a prompt cached or in flight, for a host with its own routing policy.
-    /// Choose a worker, and pass it to [`Self::record`].
+    /// Choose one of the [`Lookup::workers`], and pass it to [`Self::record`].
     ///
     /// `prompt` is a [`Prompt`], or a request from [`Self::request`] or [`Self::read`]. There are no holders while the
     /// member is joining the mesh, or its mesh thread is stalled.
@@ -211,6 +229,7 @@ impl Member {
         Lookup {
             holders: self.router().holders(&request),
             request: Arc::new(request),
+            router: Arc::clone(self.router()),
         }
     }
 

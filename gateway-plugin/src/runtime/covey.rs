@@ -9,7 +9,7 @@ use covey_router::{Config, WorkerSpec};
 use tokio::sync::Semaphore;
 
 use super::registry::{self, Registry};
-use super::{client, probes};
+use super::{client, model_memory, probes};
 use crate::member::Member;
 use crate::start_error::StartError;
 use crate::supervisor::supervise;
@@ -33,6 +33,14 @@ impl Covey {
         let client = client::new(None).map_err(|error| StartError::Client(error.into()))?;
 
         let member = Member::launch(config.clone())?;
+        if let Some(state) = &config.mesh.state {
+            member.spawn(model_memory::start(
+                member.router(),
+                &state.dir,
+                member.changes(),
+            ));
+        }
+
         let registry = Arc::new(Registry::new(&member, config));
         let probe_context = probes::Context {
             router: Arc::clone(member.router()),
@@ -105,6 +113,13 @@ impl Covey {
     #[must_use]
     pub fn refused_workers(&self) -> Vec<WorkerSpec> {
         self.registry.refused()
+    }
+
+    /// Returns whether a worker that is added on another gateway would be among the [`Self::refused_workers`].
+    #[must_use]
+    #[doc(hidden)]
+    pub fn refuses(&self, spec: &WorkerSpec) -> bool {
+        self.registry.refuses(spec)
     }
 
     /// Removes a worker and its coverage from the mesh. Gateways that have it in their configuration

@@ -12,6 +12,7 @@
 
 mod client;
 mod covey;
+mod model_memory;
 mod probes;
 mod recorder;
 mod registry;

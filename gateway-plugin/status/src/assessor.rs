@@ -58,6 +58,7 @@ pub(super) struct Evidence<'a> {
     pub(super) gateways: &'a [GatewayView],
     pub(super) links: &'a Links<'a>,
     pub(super) reporters: &'a [Reporter<'a>],
+    pub(super) settings: &'a settings::SettingsComparison,
     /// The indices of two gateways whose replicas differ although they applied the same updates.
     pub(super) diverged: Option<(usize, usize)>,
     pub(super) pools: &'a [ModelView],
@@ -371,7 +372,7 @@ impl Assessor {
             .count();
         if eligible == 0 {
             let reason = format!(
-                "no worker is accepting requests: all are starting, drained or asleep{starting_note}"
+                "no worker is accepting requests: all are starting, drained, disabled or asleep{starting_note}"
             );
             return (Serving::Waiting, reason);
         }
@@ -442,7 +443,7 @@ fn mesh_findings(evidence: &Evidence<'_>, out_of_sync: Option<&str>) -> Vec<Find
         ));
     }
     findings.extend(evidence.links.findings());
-    findings.extend(settings::findings(evidence.reporters));
+    findings.extend(evidence.settings.findings(evidence.reporters));
     findings.extend(Finding::unread_events(evidence.unread));
     findings.extend(out_of_sync.map(replicas::lagging));
     findings

@@ -7,6 +7,7 @@
 //! The builder remembers earlier snapshots to derive durations, rates and events. It never reads a clock.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_mesh::status::Status;
@@ -26,6 +27,7 @@ use super::{
     REPORT_MS_MAX, SCHEMA, Scope, ServingView, Source, VERSION, Verdict, VerdictView,
     WorkerResults, events, gateways, workers, zones,
 };
+use crate::findings::settings::SettingsComparison;
 
 /// The data that a snapshot is built from.
 #[derive(Debug)]
@@ -59,6 +61,7 @@ pub struct SnapshotBuilder {
     network: NetworkMeter,
     worker_changes: events::WorkerChanges,
     coverage_losses: events::CoverageLosses,
+    settings: SettingsComparison,
     /// When the replicas were last known to be in sync.
     converged_ms: Option<u64>,
 }
@@ -71,6 +74,11 @@ impl SnapshotBuilder {
             seq,
             ..Self::default()
         }
+    }
+
+    /// Sets the gateways' encoded [`SettingsReport`](crate::SettingsReport)s for the following snapshots.
+    pub fn set_settings(&mut self, reports: Vec<Arc<[u8]>>) {
+        self.settings.update(reports);
     }
 
     /// Builds the next snapshot.
@@ -125,6 +133,7 @@ impl SnapshotBuilder {
             gateways: &gateways,
             links: &links,
             reporters: &reporters,
+            settings: &self.settings,
             diverged,
             pools: input.pools,
             unread: &workers.unread,

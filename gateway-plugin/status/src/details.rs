@@ -42,9 +42,9 @@ pub struct WorkerDetails {
     pub advice: Vec<String>,
     /// Identifies the engine process that responded to the latest probe.
     pub boot_id: Option<String>,
-    /// Whether the worker gets no new requests because it is not ready or an operator drained it.
+    /// Whether the worker gets no new requests because it is not ready or an operator drained or disabled it.
     pub drained: bool,
-    /// Whether an operator has drained or removed the worker, so that it may be stopped.
+    /// Whether an operator has drained, disabled or removed the worker, so that it may be stopped.
     pub is_in_maintenance: bool,
     /// Whether the worker has requests but is making no progress.
     pub is_stalled: bool,
@@ -179,7 +179,10 @@ impl WorkerDetails {
             unknown: unknown_facts(router, worker),
             advice,
             boot_id: worker.last_report().map(|report| report.boot_id),
-            drained: router.eligibility(worker) == Err(Ineligible::Drained),
+            drained: matches!(
+                router.eligibility(worker),
+                Err(Ineligible::Drained | Ineligible::Disabled)
+            ),
             is_in_maintenance: router.is_in_maintenance(worker),
             is_stalled: worker.health().is_stalled(),
             is_failing: worker.lasting_failure(router.clock().now()).is_some(),

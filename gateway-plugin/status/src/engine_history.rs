@@ -216,7 +216,7 @@ impl Engine {
     }
 
     /// Tracks whether a restart would be planned. Kubernetes also runs a `preStop` hook after a failed liveness probe, so
-    /// a drain counts only if the worker was healthy before it.
+    /// a drain counts only if the worker was healthy before it. Only an operator disables a worker, so that always counts.
     fn observe_maintenance(&mut self, worker: &WorkerView, now_ms: u64) {
         // A restart ends the drain, which may be noticed before the restart itself.
         self.maintained_ms
@@ -224,7 +224,7 @@ impl Engine {
 
         if !worker.is_in_maintenance {
             self.was_failing = worker.has_problem() || worker.state == Some(WorkerState::Drained);
-        } else if !self.was_failing {
+        } else if !self.was_failing || worker.state == Some(WorkerState::Disabled) {
             self.maintained_ms = Some(now_ms);
         }
     }

@@ -91,7 +91,7 @@ incident_kinds! {
             reports.detail
         ),
         "Requests are retried elsewhere if possible. Failing workers are ejected, unless they are more than half of the pool.",
-        "Compare the engine's flags, version and log with those of a healthy worker. `covey workers drain` stops further attempts.",
+        "Compare the engine's flags, version and log with those of a healthy worker. `covey workers disable` stops further attempts.",
     ));
 
     /// At least half of a busy pool's workers now serve another model, which has hardly any traffic.
@@ -116,7 +116,7 @@ incident_kinds! {
     /// A gateway's latest reload failed. Detail: the location of the error.
     ReloadFailed = warning(CONFIRMED_MS).reported(|reports| Text::new(
         format!("The settings could not be reloaded, because of an error in {}", reports.detail),
-        "The previous settings stay in effect, so revoked API keys still work. The gateway may not start after a restart.",
+        "The previous settings stay in effect, so the tenants that you removed can still use their keys. The gateway may not start after a restart.",
         "Correct the error and reload again. The gateway's log and `covey gateway --check FILE` show the details.",
     ));
 
@@ -243,7 +243,7 @@ incident_kinds! {
     // The delay gives a new gateway in a large mesh time to fetch its replica.
     Lagging = warning(30_000);
 
-    /// A gateway's secret file needs attention. Subject: a [`SecretProblem`]. Detail: the error.
+    /// One of a gateway's credential files needs attention. Subject: a [`SecretProblem`]. Detail: the error.
     SecretFiles = warning(TRANSIENT_MS).reported(secret_files);
 
     /// A gateway cannot save its replica, or could not restore it. Subject: `save` or `restore`. Detail: the error.

@@ -1,4 +1,4 @@
-//! Describes what can go wrong with a running gateway's secret file. The log and the incident share these texts.
+//! Describes what can go wrong with a running gateway's secret file and other credential files. The log and the incident share these texts.
 //!
 //! The *mesh secret* authenticates gateways to each other, and can be rotated. The *hash key* is used to hash prompts,
 //! and must stay the same on all gateways. The file holds both.
@@ -13,16 +13,23 @@ pub enum SecretProblem {
     Unusable,
     /// The file no longer contains the hash key in use.
     KeyFileChanged,
+    /// A file with API keys, the admin token, a certificate or Kubernetes credentials cannot be used.
+    Credential,
 }
 
 impl SecretProblem {
-    /// Describes the problem, its effect and the remedy. `error` is used only for [`Self::Unusable`].
+    /// Describes the problem, its effect and the remedy. `error` says what is wrong with an unusable file.
     #[must_use]
     pub fn text(self, error: &str) -> Text {
         match self {
             Self::Unusable => Text::new(
                 format!("The secret file cannot be used: {error}"),
                 "No requests fail. The gateway keeps its previous secrets, but would fail to restart.",
+                "Fix the file. The gateway reloads it automatically.",
+            ),
+            Self::Credential => Text::new(
+                format!("A credential file cannot be used: {error}"),
+                "The gateway keeps the previous value, except for keys that were removed from the file. It would fail to restart.",
                 "Fix the file. The gateway reloads it automatically.",
             ),
             Self::KeyFileChanged => Text::new(

@@ -57,7 +57,7 @@ impl Verdict {
 pub enum Serving {
     /// Workers are available, and fewer than 5 % of the requests fail.
     Served,
-    /// No worker is available, but none has failed: they are all starting, drained or asleep.
+    /// No worker is available, but none has failed: they are all starting, drained, disabled or asleep.
     Waiting,
     /// Requests are served, but are queued for too long, miss the SLO, or are much slower than before.
     Slow,

@@ -56,7 +56,7 @@ pub struct WorkerView {
     pub kv_usage_percent: Option<u32>,
     /// The cache size that admission control assumes, as a percentage of the stated size.
     pub kv_budget_percent: Option<u32>,
-    /// Whether an operator has drained or removed the worker.
+    /// Whether an operator has drained, disabled or removed the worker.
     #[serde(skip)]
     pub is_in_maintenance: bool,
     /// The input from which restarts and the engine's own cache hit rate are derived.
@@ -161,6 +161,8 @@ pub enum WorkerState {
     Starting,
     /// The worker is no longer ready, or an operator drained or removed it.
     Drained,
+    /// An operator has disabled the worker.
+    Disabled,
     /// The engine is in sleep mode.
     Asleep,
     /// Health checks or connections are failing.
@@ -183,6 +185,7 @@ impl WorkerState {
     fn new(worker: &Worker, eligibility: Result<(), Ineligible>, is_overdue: bool) -> Self {
         let health = worker.health();
         match eligibility {
+            Err(Ineligible::Disabled) => Self::Disabled,
             // An overdue worker raises a `worker_down` incident, so it must be shown as down too.
             Err(Ineligible::Down) if is_overdue => Self::Down,
             Err(Ineligible::Drained | Ineligible::Down) if !health.was_up() => Self::Starting,

@@ -21,7 +21,7 @@ const LABELS = {
   state: () =>
     withTooltip(
       'State',
-      'Up: receiving requests. Starting, drained and asleep are normal states. Down: failing health checks. ' +
+      'Up: receiving requests. Starting, drained, disabled and asleep are normal states. Down: failing health checks. ' +
         'Stalled: has requests but makes no progress. Ejected: avoided for a while, because it fails far more requests than its pool.',
     ),
   uptime: () => 'Uptime',

@@ -54,9 +54,9 @@ impl Site {
     /// Starts a gateway, drains w2, adds the spare worker, and places a prompt.
     async fn start_and_command(&self, extra: &str) -> Process {
         let gateway = self.start(extra).await;
-        command(&gateway, &["drain", "w2"]);
+        workers_command(&gateway, &["drain", "w2"]);
         until_read("a hit", async || outcome(&gateway).await, |it| it == "hit").await;
-        command(&gateway, &["add", &format!("added={}", self.spare.url())]);
+        workers_command(&gateway, &["add", &format!("added={}", self.spare.url())]);
         until("the addition is saved", || self.has_saved(&self.spare)).await;
         gateway
     }
@@ -86,16 +86,10 @@ fn member(secret: &Secret) -> String {
     )
 }
 
-fn command(gateway: &Process, args: &[&str]) -> String {
-    let mut command = covey(&["workers", "--admin", &gateway.admin]);
-    let (code, out, err) = output_of(command.args(args));
-    assert_eq!(code, Some(0), "{out}{err}");
-    out
-}
-
 /// Returns the sorted worker IDs. A drained worker's is in parentheses.
 fn workers(gateway: &Process) -> String {
-    let rows: Vec<Value> = serde_json::from_str(&command(gateway, &["list", "--json"])).unwrap();
+    let rows: Vec<Value> =
+        serde_json::from_str(&workers_command(gateway, &["list", "--json"])).unwrap();
     let mut rows: Vec<_> = rows
         .iter()
         .map(|row| (row["id"].as_str().unwrap(), row["drained"] == true))
@@ -224,8 +218,8 @@ async fn a_start_with_the_wrong_secret_loses_nothing() {
 
     let mistaken = site.start(&member(&wrong)).await;
     assert_eq!(workers(&mistaken), COMMANDED);
-    command(&mistaken, &["remove", "added"]);
-    command(&mistaken, &["add", "w2"]);
+    workers_command(&mistaken, &["remove", "added"]);
+    workers_command(&mistaken, &["add", "w2"]);
     until_saved_twice(&mistaken).await;
     until_incident(&mistaken, true).await;
     mistaken.stop().await;
@@ -288,14 +282,14 @@ async fn a_file_that_was_set_aside_is_loaded_once_it_can_be_read() {
     set_format("commands", b'3');
     let rolled_back = site.start("").await;
     assert_eq!(workers(&rolled_back), UNCOMMANDED);
-    command(&rolled_back, &["drain", "w1"]);
+    workers_command(&rolled_back, &["drain", "w1"]);
     rolled_back.stop().await;
 
     set_format("replica.unused-1", b'2');
     set_format("commands.unused-1", b'2');
     let upgraded = site.start("").await;
     assert_eq!(workers(&upgraded), "added w0 (w1) (w2)");
-    command(&upgraded, &["add", "w1"]);
+    workers_command(&upgraded, &["add", "w1"]);
     assert_eq!(outcome(&upgraded).await, "hit");
     until_saved_twice(&upgraded).await;
     assert!(site.set_aside().is_empty());
@@ -333,7 +327,7 @@ async fn another_cluster_neither_uses_nor_harms_the_files() {
 
     let other = site.start(&(member(&secret) + "mesh.cluster = 'b'")).await;
     assert_eq!(workers(&other), UNCOMMANDED);
-    command(&other, &["drain", "w0"]);
+    workers_command(&other, &["drain", "w0"]);
     other.stop().await;
 
     let gateway = site.start(&member(&secret)).await;
@@ -365,19 +359,19 @@ async fn an_addition_and_a_removal_are_saved_when_the_command_returns_or_it_warn
     let site = Site::new().await;
     let gateway = site.start("save_interval = '1h'").await;
 
-    let added = command(&gateway, &["add", &format!("added={}", site.spare.url())]);
+    let added = workers_command(&gateway, &["add", &format!("added={}", site.spare.url())]);
     assert!(
         site.has_saved(&site.spare) || added.contains("warning"),
         "{added}"
     );
     until("the addition is saved", || site.has_saved(&site.spare)).await;
-    let removed = command(&gateway, &["remove", "added"]);
+    let removed = workers_command(&gateway, &["remove", "added"]);
     assert!(
         !site.has_saved(&site.spare) || removed.contains("warning"),
         "{removed}"
     );
 
-    let unreachable = command(&gateway, &["add", "down=http://127.0.0.1:1"]);
+    let unreachable = workers_command(&gateway, &["add", "down=http://127.0.0.1:1"]);
     assert!(
         unreachable.contains("is not saved in state_dir yet"),
         "{unreachable}"
@@ -398,7 +392,7 @@ async fn every_gateway_in_a_shared_directory_reports_a_file_that_one_has_set_asi
     until_saved_twice(&early).await;
     early.stop().await;
 
-    command(&late, &["drain", "w0"]);
+    workers_command(&late, &["drain", "w0"]);
     late.until_above(SAVED, 0.0).await;
     until("the status names the renamed file", || {
         String::from_utf8_lossy(&status(&late.admin, &[]).stdout).contains("replica.unused-1")
@@ -415,8 +409,8 @@ async fn an_older_replica_does_not_bring_back_the_old_address_of_an_added_worker
     let successor = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     successor.state().start_time = "1764500000.5";
     let mistaken = site.start(&member(&wrong)).await;
-    command(&mistaken, &["remove", "added"]);
-    command(&mistaken, &["add", &format!("added={}", successor.url())]);
+    workers_command(&mistaken, &["remove", "added"]);
+    workers_command(&mistaken, &["add", &format!("added={}", successor.url())]);
     until("the addition is saved", || site.has_saved(&successor)).await;
     mistaken.stop().await;
 

@@ -15,7 +15,7 @@ use covey_status::text::duration;
 use covey_status::{GatewayView, Incident, PoolDetails, SelfCheckView, WorkerDetails};
 use serde::{Deserialize, Serialize};
 
-use super::Assessment;
+use super::{Assessment, settings};
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::gateway::Gateway;
@@ -91,6 +91,9 @@ impl DoctorReport {
                 .chain(config.workers.refusal_warnings(&found))
                 .chain(config.workers.zone_clashes(&found))
                 .chain(gateway.lifecycle.refused_workers())
+                .chain(settings::restart_notes(&settings::awaiting_restart(
+                    gateway,
+                )))
                 .chain(cache_size_warning(router))
                 .chain(rank_warnings)
                 .chain(timing_warnings(&config, router))

@@ -59,17 +59,17 @@ fn authorize(
         ));
     }
 
-    if config.admin_token.is_none() && config.admin_listen.ip().is_loopback() {
+    if config.admin_tokens.is_none() && config.admin_listen.ip().is_loopback() {
         return Ok(());
     }
-    let Some(token) = &config.admin_token else {
+    let Some(tokens) = &config.admin_tokens else {
         return Err((
             StatusCode::FORBIDDEN,
             "set admin.token_file to allow requests that change the gateway\n",
         ));
     };
     match header(AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")) {
-        Some(given) if token.matches(given.as_bytes()) => Ok(()),
+        Some(given) if tokens.iter().any(|token| token.matches(given.as_bytes())) => Ok(()),
         _ => Err((
             StatusCode::UNAUTHORIZED,
             "the token is missing or wrong: use --token-file, or -H \"Authorization: Bearer TOKEN\"\n",

@@ -14,10 +14,12 @@ use covey_mesh_net::{AddressProblem, NetCounters, RefusalCause, SavedState, Wire
 use covey_router::{Instant, Outcome};
 use covey_status::own::{LocalProblems, RecentIncrease, problem, shared_settings, short_hash};
 use covey_status::text::plural;
-use covey_status::{IncidentKind, KEYS_SETTING, SECRETS_SETTING, VERSION_SETTING, WORKERS_SETTING};
+use covey_status::{
+    IncidentKind, KEYS_SETTING, SECRETS_SETTING, SecretProblem, VERSION_SETTING, WORKERS_SETTING,
+};
 use strum::VariantArray as _;
 
-use crate::config::{ClientProtocol, Isolate, Service};
+use crate::config::{ClientProtocol, ConfigError, Service};
 use crate::gateway::Gateway;
 
 /// Builds successive reports, and tracks which failure counters increased recently.
@@ -37,6 +39,9 @@ impl LocalReporter {
         let mut problems_found = connectivity_problems(gateway, status);
         problems_found.extend(self.restart_problem(net, gateway.router().clock().now()));
         problems_found.extend(gateway.reloader.rotation.lock().problem());
+        problems_found.extend(credential_problem(
+            &gateway.reloader.credential_errors.lock(),
+        ));
         problems_found.extend(saved_state_problem(&gateway.mesh().saved_state()));
         // A gateway that is being replaced accepts no new clients, but may take an hour to finish its requests.
         if !gateway.lifecycle.is_draining() {
@@ -121,6 +126,16 @@ fn excess_problem(urls: &[String]) -> Option<Problem> {
     (!urls.is_empty()).then(|| problem(IncidentKind::DiscoveryFailed, "", urls, ""))
 }
 
+/// Returns a problem if credential files cannot be used.
+fn credential_problem(errors: &[ConfigError]) -> Option<Problem> {
+    let mut detail = errors.first()?.to_string();
+    if errors.len() > 1 {
+        detail += &format!(" (and {} more)", errors.len() - 1);
+    }
+    let subject = SecretProblem::Credential.into();
+    Some(problem(IncidentKind::SecretFiles, subject, &[], &detail))
+}
+
 /// Returns a problem if the last save failed, or if the state directory has a file that the gateway could not use.
 fn saved_state_problem(saved: &SavedState) -> Option<Problem> {
     if let Some(error) = &saved.error {
@@ -142,7 +157,7 @@ fn saved_state_problem(saved: &SavedState) -> Option<Problem> {
     ))
 }
 
-/// Returns the settings that gateways compare to detect configuration drift, as names and short values.
+/// Returns the settings that gateways of every release compare, as names and short values. [`super::settings`] has the rest.
 fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     let mut settings = shared_settings(&gateway.router().config());
 
@@ -170,19 +185,6 @@ fn settings(gateway: &Gateway) -> Vec<(&'static str, String)> {
     let has_opted_out = config.keys.is_empty() && config.allows_unauthenticated;
     if config.protocol == ClientProtocol::Gateway && !has_opted_out {
         settings.push((KEYS_SETTING, gateway.frontend.keys.summary()));
-
-        // The summary of the keys leaves this out, so that it stays comparable with that of the previous release.
-        let sharing = config
-            .keys
-            .iter()
-            .filter(|key| key.isolate == Isolate::Never);
-        let mut names: Vec<_> = sharing.map(|key| key.name.as_str()).collect();
-        names.sort_unstable();
-        let hash = short_hash(&names.join("\n"));
-        settings.push((
-            "keys.isolate",
-            format!("{} set to false ({hash})", names.len()),
-        ));
     }
 
     let version = format!("{} ({})", env!("CARGO_PKG_VERSION"), WireVersions::local());

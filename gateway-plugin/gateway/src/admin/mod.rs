@@ -10,11 +10,13 @@ pub(crate) mod doctor;
 mod guard;
 mod handover;
 mod local_report;
+mod maintenance;
 pub(crate) mod peer_queries;
 pub(crate) mod printable;
 pub(crate) mod report;
 mod rollout;
 pub(crate) mod server;
+pub(crate) mod settings;
 pub(crate) mod snapshots;
 mod state;
 #[cfg(debug_assertions)]
@@ -49,6 +51,15 @@ use crate::telemetry::metrics::{self, Scrape};
 /// depend on this module.
 type RenderStatus = fn(&MeshReport) -> String;
 
+/// Returns the routes for monitoring, which show no requests and change nothing. The metrics port serves only these.
+pub(crate) fn monitoring_router(gateway: &Arc<Gateway>, history: &Arc<History>) -> Router {
+    let metrics_state = (Arc::clone(gateway), Arc::clone(history));
+    Router::new()
+        .route("/metrics", get(serve_metrics).with_state(metrics_state))
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(readyz).with_state(Arc::clone(gateway)))
+}
+
 /// Returns all admin routes, behind the access checks in [`guard`].
 pub(crate) fn router(
     gateway: Arc<Gateway>,
@@ -70,10 +81,6 @@ pub(crate) fn router(
     let dashboard = covey_dashboard::router_with_plain_page(info, Arc::clone(history), None, plain);
 
     let router = Router::new()
-        .route(
-            "/metrics",
-            get(serve_metrics).with_state(report_state.clone()),
-        )
         .route("/mesh", get(serve_mesh).with_state(report_state.clone()))
         .route("/doctor", get(doctor::serve).with_state(report_state))
         .route("/decisions", get(decisions::serve_last))
@@ -84,6 +91,8 @@ pub(crate) fn router(
         .route("/workers/requests", get(workers::serve_requests))
         .route("/workers/add", post(workers::serve_add))
         .route("/workers/drain", post(workers::serve_drain))
+        .route("/workers/disable", post(maintenance::serve_disable))
+        .route("/workers/enable", post(maintenance::serve_enable))
         .route("/workers/remove", post(workers::serve_remove))
         .route("/workers/forget", post(workers::serve_forget))
         .route("/trace", post(traffic::serve_start))
@@ -91,9 +100,8 @@ pub(crate) fn router(
         .route("/reload", post(reload))
         .route("/mesh/state", get(state::serve_state))
         .route("/mesh/state/stored", get(state::serve_stored))
-        .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(readyz))
-        .with_state(gateway)
+        .with_state(Arc::clone(&gateway))
+        .merge(monitoring_router(&gateway, history))
         .merge(dashboard);
 
     #[cfg(debug_assertions)]
@@ -152,6 +160,7 @@ async fn serve_metrics(
         lifecycle: Arc::clone(&gateway.lifecycle),
         budgets: Arc::clone(&gateway.frontend.budgets),
         keys: gateway.frontend.keys.usage(),
+        needs_restart: gateway.config().needs_restart.len(),
     };
 
     let text = metrics::text(scrape);

@@ -32,6 +32,14 @@ pub(super) enum PeerQuery {
     Handover,
     /// Asks for the name of the gateway, if its configuration or service discovery lists the worker with this name.
     Configured(String),
+    /// Asks for the name of the gateway, if it can keep a disabled worker out. Release 0.1.0 gives no answer.
+    HonorsMaintenance,
+    /// Asks for the name of the gateway, if its allowed networks exclude a worker that is being added.
+    Refuses {
+        /// `[ID=]URL`.
+        worker: String,
+        zone: Option<String>,
+    },
 }
 
 /// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
@@ -88,6 +96,12 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
                 let mut ids = config.covey.workers.iter().map(|spec| &spec.id);
                 let is_configured = ids.any(|id| has_name(id, &worker));
                 serde_json::to_vec(is_configured.then_some(name).as_slice())
+            }
+            PeerQuery::HonorsMaintenance => serde_json::to_vec(&[name]),
+            PeerQuery::Refuses { worker, zone } => {
+                let spec = gateway.config().workers.added(&worker, zone.as_deref());
+                let refuses = spec.is_ok_and(|spec| gateway.covey().refuses(&spec));
+                serde_json::to_vec(refuses.then_some(name).as_slice())
             }
             PeerQuery::Request(id) => {
                 let mut found = decisions.for_request(&id);

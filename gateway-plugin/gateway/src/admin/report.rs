@@ -15,7 +15,7 @@ use covey_status::{PoolDetails, WorkerDetails};
 use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
-use super::{Assessment, Rollout};
+use super::{Assessment, Rollout, settings};
 use crate::clock::unix_ms;
 use crate::gateway::Gateway;
 use crate::http::Fault;
@@ -66,6 +66,12 @@ pub struct MeshReport {
     /// Every gateway's version and mesh secret fingerprints.
     #[serde(default)]
     pub rollout: Rollout,
+    /// The changed settings that take effect only after a restart, by gateway name.
+    #[serde(default)]
+    pub needs_restart: BTreeMap<String, Vec<String>>,
+    /// The workers that operators have disabled, including those that this gateway does not list at the moment.
+    #[serde(default)]
+    pub disabled_workers: Vec<String>,
     /// The UDP address that each peer advertises, by gateway name.
     #[serde(default)]
     pub peer_addresses: BTreeMap<String, String>,
@@ -127,6 +133,8 @@ impl MeshReport {
                 .unwrap_or(u64::MAX),
             config: config(gateway),
             rollout: Rollout::collect(status, &gateway.mesh().view()),
+            needs_restart: settings::awaiting_restart(gateway),
+            disabled_workers: link.disabled().into_keys().collect(),
             peer_addresses: addresses
                 .peers
                 .iter()

@@ -20,6 +20,7 @@ use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
 use super::local_report::LocalReporter;
+use super::settings;
 use crate::clock::unix_ms;
 use crate::gateway::Gateway;
 
@@ -180,6 +181,7 @@ fn record_snapshot(
     };
 
     gateway.baselines.synchronize(builder);
+    builder.set_settings(settings::exchange(gateway));
     let snapshot = builder.snapshot(SnapshotInput {
         t_ms: unix_ms(),
         source: source(gateway),

@@ -29,7 +29,7 @@ use crate::gateway::Gateway;
 /// How long to wait for a newly probed worker's record.
 const RECORD_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long to wait for a change to reach the local replica.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a change to reach the disk. A save starts within one second, and the CLI times out after three.
 const SAVE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -37,12 +37,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Marks a drain response for a worker that never started, which tells the CLI that there is nothing to wait for.
 pub(crate) const NEVER_UP: &str = "has never been up, and has no requests";
 
-/// The parameters of every endpoint except `/workers/add` and `/workers/drain`.
+/// The parameters of every endpoint that needs only a worker.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WorkerParams {
     /// A worker ID.
-    worker: String,
+    pub(super) worker: String,
 }
 
 /// The parameters of `/workers/add`.
@@ -55,20 +55,20 @@ pub(super) struct AddParams {
     zone: Option<String>,
 }
 
-/// The parameters of `/workers/drain`.
+/// The parameters of `/workers/drain` and `/workers/disable`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DrainParams {
-    worker: String,
+    pub(super) worker: String,
     /// The grace period during which the worker keeps serving its existing conversations.
     #[serde(default)]
-    grace_ms: u64,
+    pub(super) grace_ms: u64,
 }
 
-type Reply = (StatusCode, String);
+pub(super) type Reply = (StatusCode, String);
 
 /// Returns the workers that match `name`, whether they are known locally or only from the mesh.
-fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
+pub(super) fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
     let router = gateway.router();
     let mut ids: Vec<_> = router
         .fleet_snapshot()
@@ -87,7 +87,7 @@ fn find_workers(gateway: &Gateway, name: &str) -> Vec<WorkerId> {
     ids
 }
 
-fn unknown_worker(text: &str) -> Reply {
+pub(super) fn unknown_worker(text: &str) -> Reply {
     (
         StatusCode::NOT_FOUND,
         format!("there is no worker {text:?}; `covey workers list` shows the IDs\n"),
@@ -108,7 +108,7 @@ async fn missing_record_error(gateway: &Gateway, ids: &[WorkerId]) -> Option<Rep
     ))
 }
 
-fn mesh_busy() -> Reply {
+pub(super) fn mesh_busy() -> Reply {
     (
         StatusCode::SERVICE_UNAVAILABLE,
         "the mesh thread is busy: try again\n".to_owned(),
@@ -116,7 +116,7 @@ fn mesh_busy() -> Reply {
 }
 
 /// Polls until `condition` holds. Returns `false` on timeout.
-async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
+pub(super) async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let start = Instant::now();
     while !condition() && start.elapsed() < limit {
         sleep(POLL_INTERVAL).await;
@@ -159,7 +159,7 @@ async fn set_drain(
 /// out.
 ///
 /// `saves_before` is the save count before the change, or `None` if an earlier command already made the change.
-async fn wait_for_save(gateway: &Gateway, saves_before: Option<u64>) -> Option<String> {
+pub(super) async fn wait_for_save(gateway: &Gateway, saves_before: Option<u64>) -> Option<String> {
     gateway.router().config().mesh.state.as_ref()?;
 
     let mesh = gateway.mesh();
@@ -216,7 +216,7 @@ pub(super) async fn serve_drain(
     // A worker that never started has no record to store the drain in. Starting would cancel the drain anyway.
     let router = gateway.router();
     if gateway.covey().has_joined() && ids.iter().all(|id| was_never_up(router, id)) {
-        let warning = "warning: the worker is not drained and will receive requests when it starts";
+        let warning = "warning: the worker is not drained and will receive requests when it starts; `covey workers disable` keeps it out";
         return (StatusCode::OK, format!("{worker} {NEVER_UP}\n{warning}\n"));
     }
 
@@ -239,7 +239,7 @@ fn was_never_up(router: &Router, id: &WorkerId) -> bool {
 }
 
 /// Describes a drain's effect and the remaining requests. The text follows the worker's name.
-fn describe_drain(router: &Router, ids: &[WorkerId], grace: Duration) -> String {
+pub(super) fn describe_drain(router: &Router, ids: &[WorkerId], grace: Duration) -> String {
     let requests: u32 = ids
         .iter()
         .filter_map(|id| router.worker(id))
@@ -332,7 +332,11 @@ pub(super) async fn serve_add(
         }
 
         let ids: Vec<_> = existing.iter().map(|spec| spec.id.clone()).collect();
-        return set_drain(&gateway, &ids, None, || format!("{worker} gets requests")).await;
+        let describe = || match disabled_warning(&gateway, &ids) {
+            Some(warning) => format!("{worker} is not drained\n{warning}"),
+            None => format!("{worker} gets requests"),
+        };
+        return set_drain(&gateway, &ids, None, describe).await;
     }
 
     let spec = match parsed {
@@ -355,23 +359,46 @@ pub(super) async fn serve_add(
 
     let covey = Arc::clone(gateway.covey());
     let id = spec.id.clone();
+    let refusal_query = PeerQuery::Refuses {
+        worker: worker.clone(),
+        zone,
+    };
     let saves_before = gateway.mesh().saved_state().saves;
     // Adding a worker can block for seconds.
     match spawn_blocking(move || covey.add_worker(spec)).await {
         Ok(Ok(())) => {
             tracing::info!(worker, "an operator added the worker");
-            let warning = wait_for_saved_addition(&gateway, &id, saves_before).await;
-            (
-                StatusCode::OK,
-                format!(
-                    "{worker} is added; the other gateways will use it once this gateway has reached it\n{}",
-                    warning.unwrap_or_default()
+            let (unsaved, refusing) = tokio::join!(
+                wait_for_saved_addition(&gateway, &id, saves_before),
+                query_all_gateways::<String>(&gateway, refusal_query)
+            );
+
+            let mut text = match &refusing.0[..] {
+                [] => format!(
+                    "{worker} is added; the other gateways will use it once this gateway has reached it\n"
                 ),
-            )
+                names => format!(
+                    "{worker} is added\nwarning: it is outside engines.allowed_networks on {}, where it gets no requests\n",
+                    printable(&list(names))
+                ),
+            };
+            text.extend(disabled_warning(&gateway, &[id]).map(|warning| warning + "\n"));
+            (StatusCode::OK, text + &unsaved.unwrap_or_default())
         }
         Ok(Err(error)) => invalid(error.to_string()),
         Err(_) => mesh_busy(),
     }
+}
+
+/// Returns a warning if any of the workers is disabled, which adding it does not change.
+fn disabled_warning(gateway: &Gateway, ids: &[WorkerId]) -> Option<String> {
+    let names = gateway.router().link().disabled();
+    let name = names
+        .keys()
+        .find(|name| ids.iter().any(|id| has_name(id, name)))?;
+    Some(format!(
+        "warning: it is disabled, and gets no requests until you run `covey workers enable {name}`"
+    ))
 }
 
 /// Removes a worker and its coverage from all gateways.
@@ -426,7 +453,7 @@ async fn configured_error(gateway: &Arc<Gateway>, worker: &str, ids: &[WorkerId]
             format!("the configuration of {}", printable(lister))
         };
         let text =
-            format!("{worker} is in {place} or was discovered: remove it there, or drain it\n");
+            format!("{worker} is in {place} or was discovered: remove it there, or disable it\n");
         return Some((StatusCode::CONFLICT, text));
     }
 
@@ -435,7 +462,7 @@ async fn configured_error(gateway: &Arc<Gateway>, worker: &str, ids: &[WorkerId]
         return None;
     }
     let text = format!(
-        "{worker} may be in the configuration of {}, which did not answer: remove it there, or drain it\n",
+        "{worker} may be in the configuration of {}, which did not answer: remove it there, or disable it\n",
         list(&unresponsive)
     );
     Some((StatusCode::SERVICE_UNAVAILABLE, text))

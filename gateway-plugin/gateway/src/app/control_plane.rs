@@ -17,6 +17,13 @@ use crate::{admin, discovery};
 /// How long the admin server gets to finish its requests at the end of a shutdown.
 const ADMIN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The sockets that operators and their monitoring use.
+pub(crate) struct OperatorPorts {
+    pub(crate) admin: TcpListener,
+    /// Serves only the metrics and health checks.
+    pub(crate) metrics: Option<TcpListener>,
+}
+
 pub(crate) struct ControlPlane {
     gateway: Arc<Gateway>,
     history: Arc<History>,
@@ -27,16 +34,24 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub(crate) fn start(gateway: &Arc<Gateway>, admin_socket: TcpListener) -> Self {
+    pub(crate) fn start(gateway: &Arc<Gateway>, ports: OperatorPorts) -> Self {
         for warning in gateway.config().warnings() {
             warn!("{warning}");
         }
 
         let history = Arc::new(History::default());
-        let tasks = spawn_background_tasks(gateway, &history);
+        let mut tasks = spawn_background_tasks(gateway, &history);
         let stop_admin = watch::Sender::new(false);
+        if let Some(socket) = ports.metrics {
+            tasks.spawn(admin::server::serve(
+                socket,
+                gateway.frontend.budgets.operator_connections(),
+                admin::monitoring_router(gateway, &history),
+                stop_admin.subscribe(),
+            ));
+        }
         let admin_server = tokio::spawn(admin::server::serve(
-            admin_socket,
+            ports.admin,
             gateway.frontend.budgets.operator_connections(),
             admin::router(Arc::clone(gateway), &history, crate::cli::status::render),
             stop_admin.subscribe(),
@@ -72,11 +87,11 @@ impl ControlPlane {
     }
 }
 
-/// Spawns the tasks that poll the secret file, discover workers, compare API keys with the peers, answer their
+/// Spawns the tasks that poll the credential files, discover workers, compare API keys with the peers, answer their
 /// queries about routing decisions, and record dashboard snapshots. `supervise` restarts a task if it panics.
 fn spawn_background_tasks(gateway: &Arc<Gateway>, history: &Arc<History>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    tasks.spawn(Arc::clone(&gateway.reloader).watch_secrets());
+    tasks.spawn(Arc::clone(&gateway.reloader).watch_credentials());
 
     tasks.spawn(supervise("discovery", {
         let services = Arc::clone(&gateway.services);

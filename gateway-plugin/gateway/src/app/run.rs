@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::control_plane::ControlPlane;
+use super::control_plane::{ControlPlane, OperatorPorts};
 use crate::config::{ClientProtocol, Config, ConfigError, ConfigSource, flag_for_setting};
 use crate::gateway::Gateway;
 use crate::http::listener::Listener;
@@ -71,6 +71,7 @@ pub struct Running {
     gateway: Arc<Gateway>,
     listen: SocketAddr,
     admin_listen: SocketAddr,
+    metrics_listen: Option<SocketAddr>,
     health_listen: Option<SocketAddr>,
     stop_clients: watch::Sender<bool>,
     client_server: JoinHandle<()>,
@@ -87,12 +88,17 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         ClientProtocol::Picker { health_listen } => Some(bind("grpc_health_port", health_listen)?),
         ClientProtocol::Gateway | ClientProtocol::Embedded => None,
     };
-    let admin_socket = bind("admin_listen", config.admin_listen)?;
+    let operator_ports = bind_operator_ports(&config)?;
     let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
 
     // The bound addresses differ from the configured ones if a port is 0.
     let listen = client_socket.local_addr().map_err(RunError::System)?;
-    let admin_listen = admin_socket.local_addr().map_err(RunError::System)?;
+    let admin_listen = operator_ports
+        .admin
+        .local_addr()
+        .map_err(RunError::System)?;
+    let metrics_listen = operator_ports.metrics.as_ref().map(TcpListener::local_addr);
+    let metrics_listen = metrics_listen.transpose().map_err(RunError::System)?;
     let health_listen = health_socket
         .as_ref()
         .map(TcpListener::local_addr)
@@ -100,7 +106,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         .map_err(RunError::System)?;
 
     let gateway = Arc::new(Gateway::new(config, source, Arc::new(covey)));
-    let mut control_plane = ControlPlane::start(&gateway, admin_socket);
+    let mut control_plane = ControlPlane::start(&gateway, operator_ports);
 
     let stop_clients = watch::Sender::new(false);
     let client_server = serve_clients(&gateway, client_socket, &stop_clients);
@@ -120,6 +126,7 @@ pub async fn start(config: Config, source: ConfigSource) -> Result<Running, RunE
         gateway,
         listen,
         admin_listen,
+        metrics_listen,
         health_listen,
         stop_clients,
         client_server,
@@ -157,8 +164,19 @@ fn listener(gateway: &Gateway, stop: &watch::Sender<bool>) -> Listener {
     }
 }
 
+/// Opens the admin port, and the metrics port if there is one.
+pub(crate) fn bind_operator_ports(config: &Config) -> Result<OperatorPorts, RunError> {
+    let metrics = config
+        .metrics_listen
+        .map(|address| bind("metrics_listen", address));
+    Ok(OperatorPorts {
+        admin: bind("admin_listen", config.admin_listen)?,
+        metrics: metrics.transpose()?,
+    })
+}
+
 /// Listens on the address that `setting` contains.
-pub(crate) fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
+fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, RunError> {
     open_socket(address).map_err(|error| RunError::Listen {
         setting,
         address,
@@ -167,6 +185,11 @@ pub(crate) fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpList
 }
 
 fn open_socket(address: SocketAddr) -> io::Result<TcpListener> {
+    bound_socket(address)?.listen(LISTEN_BACKLOG)
+}
+
+/// Binds a socket that does not listen yet, and so keeps no other process from the address.
+pub(super) fn bound_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -175,7 +198,7 @@ fn open_socket(address: SocketAddr) -> io::Result<TcpListener> {
     // A restarted gateway must not have to wait for the previous process's connections to time out.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
+    Ok(socket)
 }
 
 impl Running {
@@ -237,6 +260,10 @@ impl Running {
             ClientProtocol::Gateway | ClientProtocol::Embedded => ("gateway", "clients"),
             ClientProtocol::Picker { .. } => ("picker", "Envoy"),
         };
+        let metrics = self
+            .metrics_listen
+            .map(|address| format!(", metrics http://{address}"));
+        let metrics = metrics.unwrap_or_default();
         let hint =
             if config.workers.is_empty() && gateway_config.workers.services().next().is_none() {
                 " (specify them with --worker URL, or add them with `covey workers add`)"
@@ -245,7 +272,7 @@ impl Running {
             };
 
         format!(
-            "covey {name}: {clients} {scheme}://{}, admin http://{}, authentication {}, {mesh}, policy {}, {} workers{hint}, models {models}",
+            "covey {name}: {clients} {scheme}://{}, admin http://{}{metrics}, authentication {}, {mesh}, policy {}, {} workers{hint}, models {models}",
             self.listen,
             self.admin_listen,
             gateway_config.authentication(),

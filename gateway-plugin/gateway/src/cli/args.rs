@@ -5,8 +5,8 @@ mod tools;
 use clap::{Parser, Subcommand};
 
 pub use self::tools::{
-    AccessArgs, AdminArgs, DiffArgs, DoctorArgs, ExplainArgs, RecordArgs, StatusArgs, TraceArgs,
-    WorkersArgs, WorkersCommand,
+    AccessArgs, AdminArgs, DiffArgs, DoctorArgs, DrainArgs, ExplainArgs, RecordArgs, StatusArgs,
+    TraceArgs, WorkersArgs, WorkersCommand,
 };
 use super::gateway::GatewayArgs;
 use super::init::InitArgs;
@@ -45,7 +45,7 @@ pub enum Command {
     /// Record live traffic for the simulator as timings, lengths and keyed hashes, without any prompt text. Pass every
     /// gateway to --admin; a host name expands to all of its addresses.
     Trace(TraceArgs),
-    /// List workers, or add, drain or remove a worker across the mesh without a restart.
+    /// List workers, or add, drain, disable or remove a worker across the mesh without a restart.
     Workers(WorkersArgs),
     /// Replace the secret in a mesh's secret file, in three steps. The gateways need no restart and keep their coverage.
     RotateSecret(RotateSecretArgs),

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use covey::internal::{check_ca_bundle, http_client};
+use covey_status::small_file::{self, CREDENTIAL_MIB_MAX};
 use reqwest::{RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::decisions::NO_DECISION;
 use crate::admin::printable::printable;
+use crate::config::key_lines;
 
 /// The size limit for JSON responses. For comparison, one page of a gateway's state is a few hundred kilobytes.
 const JSON_BYTES_MAX: usize = 64 << 20;
@@ -219,8 +221,8 @@ pub(crate) fn read_token(path: Option<&Path>) -> Result<Option<String>, ToolErro
         return Ok(None);
     };
 
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text.trim().to_owned())),
+    match small_file::read(path, CREDENTIAL_MIB_MAX) {
+        Ok(text) => Ok(Some(key_lines(&text).next().unwrap_or_default().to_owned())),
         Err(error) => Err(ToolError(format!(
             "--token-file: {} cannot be read: {error}",
             path.display()

@@ -32,7 +32,7 @@ pub struct GatewayArgs {
     /// ./covey.toml, unless workers are given.
     #[arg(long, env = "COVEY_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Validate the configuration and exit. FILE takes the place of --config.
+    /// Check that a gateway could start with this configuration, and exit. FILE takes the place of --config.
     #[arg(long, value_name = "FILE")]
     pub check: Option<Option<PathBuf>>,
     /// TCP address for client requests. Default: 127.0.0.1:8080.
@@ -41,6 +41,9 @@ pub struct GatewayArgs {
     /// TCP address for the admin API, dashboard, metrics and health checks. Default: 127.0.0.1:9080.
     #[arg(long, env = "COVEY_ADMIN_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
     pub admin_listen: Option<SocketAddr>,
+    /// TCP address that serves only the metrics and health checks, for Prometheus on another host. Default: none.
+    #[arg(long, env = "COVEY_METRICS_LISTEN", value_name = "ADDR:PORT", value_parser = parse_address)]
+    pub metrics_listen: Option<SocketAddr>,
     /// The zone that this gateway is in. It prefers the workers whose `zone` setting is the same. Default: none (all
     /// workers count as local).
     #[arg(long, env = "COVEY_ZONE", value_name = "NAME")]
@@ -188,6 +191,9 @@ impl GatewayArgs {
     /// Validates `settings`. Test hooks can disrupt a gateway, so they require a debug build and a loopback admin
     /// address.
     pub(super) fn config(&self, settings: &Settings) -> Result<Config, ConfigError> {
+        if settings.is_blank && settings.workers.is_empty() {
+            return Err(ConfigError::blank_file());
+        }
         let config = Config::new(settings)?;
 
         if self.test_hooks && !cfg!(debug_assertions) {
@@ -215,6 +221,7 @@ impl GatewayArgs {
         if let Some(admin_listen) = self.admin_listen {
             settings.admin_listen = admin_listen;
         }
+        settings.metrics_listen = self.metrics_listen.or(settings.metrics_listen);
         if let Some(zone) = &self.zone
             && !zone.trim().is_empty()
         {

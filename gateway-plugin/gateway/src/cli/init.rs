@@ -1,12 +1,14 @@
 //! `covey init` creates the files for a new mesh and prints the commands that start its gateways.
 //!
 //! The files are the configuration, and the secret file with which gateways authenticate each other and hash prompts.
-//! Either both are created or none is, and existing files are never overwritten. The configuration names a state
+//! A mesh on several hosts also gets a Prometheus configuration and the alert rules. Either all files are created or none
+//! is, and existing files are never overwritten. The configuration names a state
 //! directory, which the first gateway creates, so that it belongs to the user who runs the gateways.
 //!
 //! A *seed* is an address that a gateway contacts to join the mesh. Loopback seeds select a single-machine setup, and
 //! other seeds select a multi-host setup.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,6 +26,11 @@ use crate::config::{Found, Settings, WorkerList, WorkerSettings, is_remote, wild
 
 /// vLLM's default address.
 const DEFAULT_WORKER: &str = "http://127.0.0.1:8000";
+/// The port on which Prometheus scrapes the gateways of a mesh on several hosts.
+const METRICS_PORT: u16 = 9180;
+/// The names of the files for Prometheus.
+const PROMETHEUS_FILE: &str = "covey.prometheus.yml";
+const RULES_FILE: &str = "covey.rules.yml";
 /// File mode of the configuration.
 const WORLD_READABLE: u32 = 0o644;
 /// File mode of the secret file.
@@ -32,7 +39,7 @@ const OWNER_ONLY: u32 = 0o600;
 /// Flags of `covey init`.
 #[derive(Clone, Debug, Args)]
 pub struct InitArgs {
-    /// Directory for covey.toml and mesh.secret. Created if it does not exist.
+    /// Directory for covey.toml, mesh.secret and, for a mesh on several hosts, the files for Prometheus. Created if it does not exist.
     #[arg(value_name = "DIR", default_value = ".")]
     dir: String,
     /// Inference worker (repeatable or comma-separated). Default: a local vLLM on port 8000.
@@ -64,14 +71,20 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
         })
         .map_err(|error| error.to_string())?;
 
-    let paths = [DEFAULT_FILE, "mesh.secret"].map(|name| args.path(name));
-    let contents = [
+    let mut paths = vec![args.path(DEFAULT_FILE), args.path("mesh.secret")];
+    let mut contents = vec![
         (config, WORLD_READABLE),
         (SecretFile::generate().to_text(), OWNER_ONLY),
     ];
+    if is_multi_host {
+        paths.extend([PROMETHEUS_FILE, RULES_FILE].map(|name| args.path(name)));
+        contents.push((prometheus_config(&seeds), WORLD_READABLE));
+        contents.push((include_str!("covey.rules.yml").to_owned(), WORLD_READABLE));
+    }
     create_all(Path::new(&args.dir), &paths, &contents)?;
 
-    let [config, secret] = paths.each_ref().map(shell_quote);
+    let config = shell_quote(&paths[0]);
+    let secret = shell_quote(&paths[1]);
     let start = format!("covey gateway --config {config}");
     let instructions = match local_address {
         Some(first) => single_machine_instructions(&start, first, &seeds),
@@ -89,7 +102,16 @@ pub fn init(args: &InitArgs) -> Result<String, String> {
             "Using vLLM's default address, {DEFAULT_WORKER}, as the worker. Edit {config} to change this.\n"
         );
     }
-    Ok(text + &instructions.text)
+    text += &instructions.text;
+    if let [_, _, prometheus, rules] = &paths[..] {
+        let prometheus = shell_quote(prometheus);
+        text += &format!(
+            "Also created {prometheus} and {}, which scrape the seeds on TCP port {METRICS_PORT} and raise alerts. \
+             Add any other gateways there, and run:\n  prometheus --config.file {prometheus}\n",
+            shell_quote(rules)
+        );
+    }
+    Ok(text)
 }
 
 impl InitArgs {
@@ -154,16 +176,27 @@ impl InitArgs {
             );
         }
 
-        let mesh_listen =
-            local_address.unwrap_or(SocketAddr::new(wildcard(seeds), seeds[0].port()));
+        let any_host = wildcard(seeds);
+        let mesh_listen = local_address.unwrap_or(SocketAddr::new(any_host, seeds[0].port()));
         let seeds = Vec::from_iter(seeds.iter().map(|seed| format!("\"{seed}\""))).join(", ");
         let mesh_listen = format!("listen = \"{mesh_listen}\"");
+
+        let metrics = match local_address {
+            Some(_) => String::new(),
+            None => {
+                let setting = format!(
+                    "metrics_listen = \"{}\"",
+                    SocketAddr::new(any_host, METRICS_PORT)
+                );
+                format!("{setting:<33} # only metrics and health checks, for Prometheus\n")
+            }
+        };
 
         format!(
             r#"# Shared by all gateways in the mesh. Paths are relative to this file.
 listen = "{listen}"         # client API; unauthenticated unless you add [[keys]]
-admin_listen = "{admin_listen}"   # dashboard and metrics; keep it private
-state_dir = "state"               # drains, added workers and coverage are saved here
+admin_listen = "{admin_listen}"   # dashboard and commands; keep it private
+{metrics}state_dir = "state"               # drains, added workers and coverage are saved here
 {workers}
 [mesh]
 secret_file = "mesh.secret"       # authenticates the gateways
@@ -173,6 +206,35 @@ seeds = [{seeds}]
 "#
         )
     }
+}
+
+/// Generates a Prometheus configuration that scrapes every host that the seeds list, and loads the alert rules.
+fn prometheus_config(seeds: &[Seed]) -> String {
+    let mut addresses = BTreeSet::new();
+    let mut names = BTreeSet::new();
+    for seed in seeds {
+        match seed.ip() {
+            Some(ip) => addresses.insert(SocketAddr::new(ip, METRICS_PORT).to_string()),
+            None => names.insert(seed.host()),
+        };
+    }
+
+    // YAML accepts JSON's lists and strings.
+    let mut text = format!(
+        "# Scrapes a Covey mesh. To use an existing Prometheus, copy the job and the rule file into its configuration.\n\
+         global:\n  evaluation_interval: 10s\n\
+         rule_files: [{RULES_FILE}]\n\
+         scrape_configs:\n  - job_name: covey\n    scrape_interval: 10s\n    \
+         static_configs:\n      - targets: {}  # add the gateways that no seed lists\n",
+        json!(addresses)
+    );
+    if !names.is_empty() {
+        text += &format!(
+            "    dns_sd_configs:\n      - {{names: {}, type: A, port: {METRICS_PORT}}}  # type AAAA for IPv6\n",
+            json!(names)
+        );
+    }
+    text
 }
 
 /// Returns the address of a seed on this machine, whose host may be a name such as `localhost`.

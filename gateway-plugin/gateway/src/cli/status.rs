@@ -44,6 +44,7 @@ pub(crate) fn render(report: &MeshReport) -> String {
     let sections = [
         verdicts(report),
         incidents::text(&assessment.incidents, assessment.t_ms),
+        pending_restarts(report),
         results(assessment),
         results_table(
             "tenant",
@@ -98,6 +99,15 @@ fn verdicts(report: &MeshReport) -> String {
         );
     }
     text
+}
+
+/// Formats a warning for the settings that wait for a restart.
+fn pending_restarts(report: &MeshReport) -> String {
+    let notes = crate::admin::settings::restart_notes(&report.needs_restart);
+    notes
+        .iter()
+        .map(|note| format!("warning: {note}\n"))
+        .collect()
 }
 
 /// Returns a suffix such as ` (converged for 60 s)`, or an empty string if `since_ms` is 0 (unknown).

@@ -1,4 +1,4 @@
-//! `covey workers` lists, adds, drains and removes workers through a gateway's admin port. That gateway replicates each
+//! `covey workers` lists, adds, drains, disables and removes workers through a gateway's admin port. That gateway replicates each
 //! change to the rest of the mesh.
 //!
 //! A draining worker gets no new conversations, but keeps serving its existing ones for an optional grace period.
@@ -8,11 +8,11 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::args::{WorkersArgs, WorkersCommand};
+use super::args::{DrainArgs, WorkersArgs, WorkersCommand};
 use super::client::{AdminClient, ToolError, read_token};
 use super::fleet::worker_table;
 use crate::admin::MeshReport;
-use crate::admin::printable::{json_line, printable_report};
+use crate::admin::printable::{json_line, printable, printable_report};
 use crate::admin::workers::NEVER_UP;
 
 /// How often to check whether a draining worker is idle.
@@ -33,17 +33,21 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         WorkersCommand::Forget { workers } => return forget(&client, args, workers).await,
         WorkersCommand::Add { worker, zone: None } => ("add", json!({"worker": worker})),
         WorkersCommand::Add { worker, zone } => ("add", json!({"worker": worker, "zone": zone})),
-        WorkersCommand::Drain { worker, grace, .. } => (
-            "drain",
-            json!({"worker": worker, "grace_ms": grace.as_millis() as u64}),
-        ),
+        WorkersCommand::Drain(drain) => ("drain", drain_body(drain)),
+        WorkersCommand::Disable(drain) => ("disable", drain_body(drain)),
+        WorkersCommand::Enable { worker } => ("enable", json!({"worker": worker})),
         WorkersCommand::Remove { worker } => ("remove", json!({"worker": worker})),
     };
 
     let token = read_token(args.access.token_file.as_deref())?;
     let path = format!("/workers/{action}");
-    let should_wait = matches!(args.command, WorkersCommand::Drain { wait: true, .. });
-    let retry_for = if should_wait {
+    let awaited =
+        if let WorkersCommand::Drain(drain) | WorkersCommand::Disable(drain) = &args.command {
+            drain.wait.then_some(drain)
+        } else {
+            None
+        };
+    let retry_for = if awaited.is_some() {
         OUTAGE_MAX
     } else {
         Duration::ZERO
@@ -54,12 +58,7 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
     // The client replaces control characters with spaces, so restore the line break before a warning.
     let reply = reply.replace(" warning: ", "\nwarning: ");
 
-    if let WorkersCommand::Drain {
-        worker,
-        grace,
-        wait: true,
-    } = &args.command
-    {
+    if let Some(DrainArgs { worker, grace, .. }) = awaited {
         eprintln!("{reply}");
         // A worker that never started has no requests to wait for.
         if !reply.contains(NEVER_UP) {
@@ -68,6 +67,10 @@ pub async fn workers(args: &WorkersArgs) -> Result<String, ToolError> {
         return Ok(format!("{worker} is idle\n"));
     }
     Ok(reply + "\n")
+}
+
+fn drain_body(args: &DrainArgs) -> serde_json::Value {
+    json!({"worker": args.worker, "grace_ms": args.grace.as_millis() as u64})
 }
 
 /// Discards the coverage of each worker in turn. Stops at the first failure.
@@ -93,10 +96,19 @@ async fn forget(
 async fn list(client: &AdminClient, as_json: bool) -> Result<String, ToolError> {
     let report: MeshReport = client.json("/mesh").await?;
     if as_json {
-        Ok(json_line(&report.workers))
-    } else {
-        Ok(worker_table(&printable_report(&report.workers)))
+        return Ok(json_line(&report.workers));
     }
+
+    let mut text = worker_table(&printable_report(&report.workers));
+    for name in &report.disabled_workers {
+        if !report.workers.iter().any(|worker| worker.view.id == *name) {
+            text += &format!(
+                "{} is disabled, and this gateway does not list it\n",
+                printable(name)
+            );
+        }
+    }
+    Ok(text)
 }
 
 /// Polls until the grace period is over and the worker has no requests in flight.

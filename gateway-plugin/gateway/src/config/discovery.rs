@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
+use axum::http::HeaderValue;
 use covey::{InvalidConfig, ModelName, WorkerSpec, ZoneName};
 use covey_router::MESH_WORKERS_MAX;
 use covey_status::text::list;
@@ -61,6 +63,8 @@ pub struct WorkerList {
     /// The parsed `engines.allowed_networks`.
     pub(super) allowed_networks: Vec<IpNet>,
     has_remote_peers: bool,
+    /// The `Authorization` header for each file with a worker's key.
+    pub(super) keys: BTreeMap<PathBuf, HeaderValue>,
 }
 
 impl WorkerList {
@@ -98,6 +102,7 @@ impl WorkerList {
             engines: settings.engines.clone(),
             allowed_networks,
             has_remote_peers,
+            keys: BTreeMap::new(),
         })
     }
 
@@ -265,7 +270,8 @@ impl WorkerList {
             }
         }
 
-        let mut workers = workers::parse(&entries, &self.engines, self.has_remote_peers)?;
+        let mut workers =
+            workers::parse(&entries, &self.engines, self.has_remote_peers, &self.keys)?;
         if self.static_count() > MESH_WORKERS_MAX {
             let problem = InvalidConfig::TooManyWorkers(self.static_count());
             return Err(ConfigError::new("workers", problem));
@@ -368,7 +374,8 @@ impl WorkerList {
     /// [`ConfigError`] if `text` is not `[ID=]URL`, or the address or the zone cannot be used.
     pub fn added(&self, text: &str, zone: Option<&str>) -> Result<WorkerSpec, ConfigError> {
         let entry = WorkerSettings::parse(text);
-        let mut parsed = workers::parse(&[entry], &self.engines, self.has_remote_peers)?;
+        let mut parsed =
+            workers::parse(&[entry], &self.engines, self.has_remote_peers, &self.keys)?;
 
         if self.has_remote_peers && parsed.iter().any(|worker| worker.loopback) {
             return Err(ConfigError::new(

@@ -13,9 +13,10 @@ pub(crate) const NO_ADDRESS: &str =
     "expected an IP address and a port, such as 127.0.0.1:8080 or [::]:8080, not a host name";
 
 /// Settings that have a command-line flag. Their errors mention both.
-const FLAGS: [&str; 12] = [
+const FLAGS: [&str; 13] = [
     "listen",
     "admin_listen",
+    "metrics_listen",
     "zone",
     "models",
     "workers",
@@ -49,6 +50,15 @@ impl ConfigError {
             location,
             problem: problem.to_string(),
         }
+    }
+
+    /// Creates the error for a configuration file that contains nothing. It may have been truncated, and the defaults
+    /// would turn authentication off.
+    pub(crate) fn blank_file() -> Self {
+        Self::new(
+            "--config",
+            "the file is empty; restore it, or create one with `covey init`",
+        )
     }
 
     /// Converts a TOML error in `text`: invalid syntax, an unknown key, or a value of the wrong type. `is_top_level`

@@ -5,10 +5,11 @@
 //! flags ──────────────────────┘
 //! ```
 
+mod comparison;
+mod credentials;
 mod discovery;
 mod endpoint;
 mod error;
-mod key_path;
 mod mesh;
 mod models;
 mod paths;
@@ -18,6 +19,7 @@ mod settings;
 mod slo;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod tokens;
 mod traces;
 mod workers;
@@ -34,10 +36,13 @@ use axum::http::{HeaderName, HeaderValue};
 use covey::Transfer;
 use covey_crdt::id::ModelName;
 use covey_crdt::limits::BLOCK_UNITS_MAX;
+use covey_mesh::net_config::Seed;
 use covey_mesh_net::StateConfig;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
+use self::credentials::Credentials;
+pub(crate) use self::credentials::{CredentialFiles, key_lines};
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub(crate) use self::endpoint::endpoint;
 pub(crate) use self::error::NO_ADDRESS;
@@ -71,6 +76,8 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Address of the admin port.
     pub admin_listen: SocketAddr,
+    /// Address that serves only the metrics and health checks.
+    pub metrics_listen: Option<SocketAddr>,
     /// Configuration of the routing library: workers, models, mesh and policy.
     pub covey: covey::Config,
     /// File with the mesh secret and the hash key, or `None` if the mesh is off.
@@ -105,8 +112,8 @@ pub struct Config {
     pub tls: Option<Arc<ServerConfig>>,
     /// Origins allowed by CORS.
     pub cors_origins: Vec<HeaderValue>,
-    /// Token required for admin requests that change state.
-    pub admin_token: Option<Secret>,
+    /// The tokens of which an admin request that changes state needs one, or `None` if no token is configured.
+    pub admin_tokens: Option<Vec<Secret>>,
     /// Host names of the admin port.
     pub admin_hosts: Vec<String>,
     /// Resource limits and timeouts.
@@ -124,6 +131,12 @@ pub struct Config {
     /// Whether a picker lets clients use any path and choose their workers, as the conformance tests of the Gateway API
     /// Inference Extension require.
     pub conformance_testing: bool,
+    /// The settings in effect, in the form in which gateways compare them.
+    pub(crate) compared: BTreeMap<String, String>,
+    /// The changed settings that take effect only after a restart.
+    pub(crate) needs_restart: Vec<&'static str>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) credentials: Credentials,
 }
 
 /// The protocol served on the client port.
@@ -149,7 +162,10 @@ impl Config {
     pub fn new(settings: &Settings) -> Result<Self, ConfigError> {
         check_values(settings)?;
         let (mesh, has_remote_peers) = mesh::parse(&settings.mesh)?;
-        let worker_list = WorkerList::new(settings, has_remote_peers)?;
+        let keys = secrets::api_keys(&settings.keys)?;
+        let credentials = Credentials::load(settings)?;
+        let mut worker_list = WorkerList::new(settings, has_remote_peers)?;
+        worker_list.keys.clone_from(&credentials.worker_keys);
 
         let mut covey = library_config(settings, &worker_list)?;
         covey.mesh = mesh;
@@ -158,9 +174,10 @@ impl Config {
         covey.mesh.block_bytes = settings.block_bytes;
         covey.mesh.placement_ttl = settings.placement_ttl;
 
-        Ok(Self {
+        let mut config = Self {
             listen: settings.listen,
             admin_listen: settings.admin_listen,
+            metrics_listen: settings.metrics_listen,
             aliases: models::aliases(&settings.aliases, &covey)?,
             covey,
             secret_file: settings.mesh.secret_file.clone(),
@@ -178,24 +195,15 @@ impl Config {
                 .map(|path| allowed_path(path))
                 .collect::<Result<_, _>>()?,
             allows_transfer_fields: settings.engines.allow_transfer_fields,
-            keys: secrets::api_keys(&settings.keys)?,
+            keys,
             allows_unauthenticated: settings.allow_unauthenticated,
-            tls: settings
-                .tls
-                .as_ref()
-                .map(secrets::certificate)
-                .transpose()?,
+            tls: credentials.tls.clone(),
             cors_origins: settings
                 .cors_origins
                 .iter()
                 .map(|origin| cors_origin(origin))
                 .collect::<Result<_, _>>()?,
-            admin_token: settings
-                .admin
-                .token_file
-                .as_deref()
-                .map(secrets::admin_token)
-                .transpose()?,
+            admin_tokens: None,
             admin_hosts: settings.admin.hosts.clone(),
             limits: settings.limits.clone(),
             log: settings.log.clone(),
@@ -204,7 +212,85 @@ impl Config {
             endpoints_max: endpoints_max(settings)?,
             test_hooks: false,
             conformance_testing: false,
-        })
+            compared: comparison::values(settings),
+            needs_restart: Vec::new(),
+            settings: Arc::new(settings.clone()),
+            credentials,
+        };
+        config.use_credentials(&[]);
+        Ok(config)
+    }
+
+    /// Returns this configuration with what is usable in the credential `files`, and what is not. The caller has to
+    /// resolve the workers again.
+    pub(crate) fn with_credential_files(&self, files: CredentialFiles) -> (Self, Vec<ConfigError>) {
+        let mut config = self.clone();
+        let errors = config.credentials.update(&self.settings, files);
+        config.use_credentials(&self.keys);
+
+        // A picker can be told to use no TLS, and offers only HTTP/2.
+        if let (Some(_), Some(new)) = (&self.tls, &config.credentials.tls) {
+            config.tls = Some(match self.protocol {
+                ClientProtocol::Picker { .. } => tls::grpc(new),
+                ClientProtocol::Gateway | ClientProtocol::Embedded => Arc::clone(new),
+            });
+        }
+        (config, errors)
+    }
+
+    /// Hands the keys and tokens in `self.credentials` to the settings that use them.
+    fn use_credentials(&mut self, previous_keys: &[ApiKey]) {
+        let Self {
+            credentials,
+            settings,
+            ..
+        } = self;
+
+        let previous: BTreeMap<_, _> = previous_keys.iter().map(|key| (&key.name, key)).collect();
+        for key in &mut self.keys {
+            let secrets = &credentials.tenant_keys[&key.name];
+            key.set_secrets(secrets, &self.covey.mesh, previous.get(&key.name).copied());
+        }
+
+        let token_file = settings.admin.token_file.as_ref();
+        self.admin_tokens = token_file.map(|_| credentials.admin_tokens.clone());
+
+        let worker_key_file = settings.engines.api_key_file.as_ref();
+        self.covey.worker_authorization =
+            worker_key_file.map(|path| credentials.worker_keys[path].clone());
+        self.workers.keys.clone_from(&credentials.worker_keys);
+    }
+
+    /// Returns the seeds. After a reload, they can differ from those in `self.covey`, with which the mesh has started.
+    pub(crate) fn seeds(&self) -> Vec<Seed> {
+        Seed::parse_list(&self.settings.mesh.seeds).expect("the seeds should have been validated")
+    }
+
+    /// Resets the settings that need a restart to their values in `running`, and lists those that differed.
+    pub(crate) fn keep_fixed(&mut self, running: &Self) {
+        self.needs_restart = running.fixed_differences(self);
+        for (name, value) in &running.compared {
+            let table = name.split('.').next().unwrap_or(name);
+            if self
+                .needs_restart
+                .iter()
+                .any(|fixed| [name, table].contains(fixed))
+            {
+                self.compared.insert(name.clone(), value.clone());
+            }
+        }
+
+        self.covey.keep_fixed(&running.covey);
+        self.listen = running.listen;
+        self.admin_listen = running.admin_listen;
+        self.metrics_listen = running.metrics_listen;
+        self.decisions = running.decisions;
+        self.traces.clone_from(&running.traces);
+        self.protocol = running.protocol;
+        self.test_hooks = running.test_hooks;
+
+        // The cache salts depend on the hash key in use, or on the previous keys.
+        self.use_credentials(&running.keys);
     }
 
     /// Converts a gateway configuration into one for an Envoy endpoint picker. Unless `is_plaintext` is set, the picker
@@ -244,8 +330,8 @@ impl Config {
 
         self.tls = match self.tls {
             _ if is_plaintext => None,
-            None => Some(secrets::grpc(secrets::self_signed()?.as_ref())),
-            Some(tls) => Some(secrets::grpc(&tls)),
+            None => Some(tls::grpc(tls::self_signed()?.as_ref())),
+            Some(configured) => Some(tls::grpc(&configured)),
         };
         self.protocol = ClientProtocol::Picker { health_listen };
         Ok(self)
@@ -382,9 +468,12 @@ impl Config {
     pub fn fixed_differences(&self, new: &Self) -> Vec<&'static str> {
         let old_mesh = &self.covey.mesh;
         let new_mesh = &new.covey.mesh;
+        let old_state = old_mesh.state.as_ref();
+        let new_state = new_mesh.state.as_ref();
         let differences = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
+            ("metrics_listen", self.metrics_listen != new.metrics_listen),
             ("zone", old_mesh.zone != new_mesh.zone),
             ("mesh", !has_same_membership(old_mesh, new_mesh)),
             (
@@ -392,8 +481,14 @@ impl Config {
                 old_mesh.hash_key != new_mesh.hash_key,
             ),
             (
-                "state_dir and save_interval",
-                old_mesh.state != new_mesh.state,
+                "state_dir",
+                old_state.map(|it| &it.dir) != new_state.map(|it| &it.dir),
+            ),
+            (
+                "save_interval",
+                old_state
+                    .zip(new_state)
+                    .is_some_and(|(old, new)| old.interval != new.interval),
             ),
             ("policy", self.covey.policy != new.covey.policy),
             ("block_bytes", old_mesh.block_bytes != new_mesh.block_bytes),
@@ -405,12 +500,7 @@ impl Config {
                 "tokens.block_tokens",
                 self.covey.tokens.block_tokens != new.covey.tokens.block_tokens,
             ),
-            (
-                "limits.connect_timeout",
-                self.limits.connect_timeout != new.limits.connect_timeout,
-            ),
             ("decisions", self.decisions != new.decisions),
-            ("log", self.log != new.log),
             ("traces", self.traces != new.traces),
         ];
 
@@ -422,13 +512,11 @@ impl Config {
     }
 }
 
-/// Returns whether two mesh configurations have the same names, addresses and seeds. Secrets are not compared, because
-/// they can be rotated at run time.
+/// Returns whether two mesh configurations have the same names and addresses. Secrets and seeds are not compared, because
+/// they can change at run time.
 fn has_same_membership(old: &covey::MeshSettings, new: &covey::MeshSettings) -> bool {
     let has_same_addresses = match (&old.net, &new.net) {
-        (Some(old), Some(new)) => {
-            old.listen == new.listen && old.advertise == new.advertise && old.seeds == new.seeds
-        }
+        (Some(old), Some(new)) => old.listen == new.listen && old.advertise == new.advertise,
         (None, None) => true,
         (Some(_), None) | (None, Some(_)) => false,
     };
@@ -450,6 +538,16 @@ fn check_values(settings: &Settings) -> Result<(), ConfigError> {
             settings.listen
         );
         return Err(ConfigError::new("admin_listen", problem));
+    }
+
+    if let Some(address) = settings.metrics_listen
+        && address.port() != 0
+        && [settings.listen, settings.admin_listen].contains(&address)
+    {
+        let problem = format!(
+            "{address} is already used by `listen` or `admin_listen`; choose different ports"
+        );
+        return Err(ConfigError::new("metrics_listen", problem));
     }
 
     if settings.engines.capacity_tokens == Some(0) {
@@ -484,15 +582,11 @@ fn library_config(
         return Err(ConfigError::new("adapters", problem));
     }
 
-    let worker_key = engines.api_key_file.as_deref();
     let mut config = covey::Config::new(worker_list.with_discovered(&Found::new())?);
     config.adapters = models::adapters("adapters", &settings.adapters, &models)?;
     config.models = models;
     config.expected_models = worker_list.expected_models()?;
     config.allowed_zones = worker_list.service_zones()?;
-    config.worker_authorization = worker_key
-        .map(|path| secrets::authorization("engines.api_key_file", path))
-        .transpose()?;
 
     config.tokens = tokens::parse(settings)?;
     config.discovers_events = engines.discover_events;
@@ -584,7 +678,6 @@ fn tenant_header(settings: &Settings) -> Result<Option<HeaderName>, ConfigError>
 /// Returns where and how often the coverage is saved for warm restarts, or `None` if `state_dir` is unset or empty.
 fn state(settings: &Settings) -> Result<Option<StateConfig>, ConfigError> {
     let interval = settings.save_interval;
-    // The upper bound leaves a margin, because gateways ignore saved state that is more than a day old.
     if !(Duration::from_secs(1)..=Duration::from_secs(12 * 3_600)).contains(&interval) {
         return Err(ConfigError::new(
             "save_interval",

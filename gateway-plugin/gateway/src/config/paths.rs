@@ -13,7 +13,7 @@ use super::error::ConfigError;
 /// Paths, or tables of paths, that do not follow the naming rule.
 const OTHER_PATHS: [&str; 2] = ["kubeconfig", "tokenizers"];
 /// Tables keyed by model name. They are skipped, because a model name could look like a path setting.
-const BY_MODEL: [&str; 5] = [
+pub(super) const BY_MODEL: [&str; 5] = [
     "admission_control",
     "by_model",
     "aliases",
@@ -32,7 +32,7 @@ pub(super) fn resolve_all(document: &mut DeTable<'_>, directory: &Path) -> Resul
     resolve_table(document, None, directory)
 }
 
-fn is_path(key: &str) -> bool {
+pub(super) fn is_path(key: &str) -> bool {
     matches!(key.rsplit('_').next(), Some("file" | "files" | "dir")) || OTHER_PATHS.contains(&key)
 }
 

@@ -1,32 +1,21 @@
-//! Loads credentials from files: tenant and worker API keys, the admin token, and TLS certificates.
-//!
-//! Each API key identifies one tenant, and carries that tenant's rate limits and permissions.
+//! [`ApiKey`] is one tenant: its valid keys, its cache salt, its rate limits and its permissions.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::num::NonZeroU64;
-use std::path::Path;
-use std::sync::Arc;
 
-use axum::http::HeaderValue;
-use covey::{RateLimits, Tenant};
+use covey::{MeshSettings, RateLimits, Tenant};
 use covey_crdt::id::ModelName;
 use covey_router::workers::ModelCard;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use ring::hmac;
-use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::ConfigError;
-use super::settings::{KeySettings, TlsSettings};
-
-/// Minimum length of keys and tokens, in bytes.
-const BYTES_MIN: usize = 16;
+use super::settings::KeySettings;
 
 /// A credential, stored only as its SHA-256 hash so that comparisons are safe from timing attacks.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Secret([u8; SHA256_OUTPUT_LEN]);
 
 impl Secret {
@@ -68,8 +57,10 @@ pub enum Isolate {
 pub struct ApiKey {
     /// Name in metrics and logs.
     pub name: String,
-    /// The key.
-    pub secret: Secret,
+    /// The valid keys, of which there are several during a rotation.
+    pub secrets: Vec<Secret>,
+    /// The secret from which the tenant's cache salts are derived.
+    pub(crate) salt_key: Secret,
     /// Rate and concurrency limits, across all gateways.
     pub limits: RateLimits,
     /// The tenant's weight in fair queueing.
@@ -98,6 +89,34 @@ impl ApiKey {
         tenant.is_single_tenant = self.is_only_key;
         tenant.weight = self.weight;
         tenant
+    }
+
+    /// Replaces the valid keys. All of them share one cache salt, which a rotation does not change.
+    ///
+    /// In a mesh, the salt is derived from the hash key, which every gateway has. A standalone gateway has no secret
+    /// other than the tenant's keys. It takes the first, and keeps the salt of the `previous` keys if one of them stays.
+    pub(super) fn set_secrets(
+        &mut self,
+        secrets: &[Secret],
+        mesh: &MeshSettings,
+        previous: Option<&Self>,
+    ) {
+        let overlaps = |previous: &&Self| previous.secrets.iter().any(|old| secrets.contains(old));
+
+        self.salt_key = if mesh.net.is_some() {
+            let material = serde_json::json!([
+                "covey/cache-salt/1",
+                mesh.hash_key.as_bytes(),
+                mesh.cluster,
+                self.name
+            ]);
+            Secret::new(material.to_string())
+        } else if let Some(previous) = previous.filter(overlaps) {
+            previous.salt_key.clone()
+        } else {
+            secrets.first().cloned().unwrap_or_default()
+        };
+        self.secrets = secrets.to_vec();
     }
 
     /// Returns whether the tenant may use a model or adapter. Allowing an alias allows the model it points to.
@@ -129,12 +148,13 @@ impl ApiKey {
             && self.limits.tokens_per_minute.is_none()
     }
 
-    /// Hashes the secret and settings, so that gateways can check that their keys match.
+    /// Hashes the keys and settings, so that gateways can check that their keys match.
     pub(crate) fn fingerprint(&self) -> u64 {
         // Destructuring makes a newly added field a compile error here.
         let Self {
             name,
-            secret,
+            secrets,
+            salt_key: _,
             limits,
             weight,
             models,
@@ -150,14 +170,17 @@ impl ApiKey {
             limits.tokens_per_minute,
         ];
 
-        // Gateways of the previous release compare this hash, and know only whether isolation is required. The keys
-        // that share the cache are reported as a separate setting.
+        // Gateways of the previous release compare this hash, and know only whether isolation is required. The settings
+        // report has `keys.isolate` in full.
         let requires_isolation = *isolate == Isolate::Required;
+
+        let secrets: BTreeSet<_> = secrets.iter().map(|secret| secret.0).collect();
+        let secret_bytes = Vec::from_iter(secrets.into_iter().flatten());
 
         xxh3_64(
             serde_json::json!([
                 name,
-                secret.0,
+                secret_bytes,
                 limits,
                 weight,
                 models,
@@ -172,12 +195,12 @@ impl ApiKey {
     }
 
     /// Derives a tenant's cache salt as an HMAC of its name within the key and of the JSON salt in the request. Both
-    /// can be absent. The HMAC is keyed by the secret, so all gateways agree on the result and no tenant can guess it.
+    /// can be absent. All gateways agree on the result, and no other tenant can guess it.
     pub(crate) fn cache_salt(&self, tenant_name: &[u8], request_salt: Option<&[u8]>) -> String {
-        let mut key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.0.as_ref());
+        let mut key = hmac::Key::new(hmac::HMAC_SHA256, self.salt_key.0.as_ref());
         if !tenant_name.is_empty() {
             // Each name gets its own HMAC key, so that no request salt can imitate a name.
-            let material = [self.secret.0.as_ref(), tenant_name].concat();
+            let material = [self.salt_key.0.as_ref(), tenant_name].concat();
             key = hmac::Key::new(hmac::HMAC_SHA256, &material);
         }
         let tag = hmac::sign(&key, request_salt.unwrap_or_default());
@@ -191,28 +214,10 @@ impl ApiKey {
     }
 }
 
-/// Reads a key or token from a file, and checks that it is long enough and consists of printable ASCII.
-fn read_credential(setting: &str, path: &Path) -> Result<String, ConfigError> {
-    let text = std::fs::read_to_string(path);
-    let text =
-        text.map_err(|error| ConfigError::new(setting, format!("cannot read {path:?}: {error}")))?;
-    let text = text.trim().to_owned();
-
-    let is_valid = text.len() >= BYTES_MIN && text.bytes().all(|byte| byte.is_ascii_graphic());
-    if !is_valid {
-        let problem = format!(
-            "{path:?} must contain one line of at least {BYTES_MIN} letters, digits or symbols: openssl rand -hex 24"
-        );
-        return Err(ConfigError::new(setting, problem));
-    }
-    Ok(text)
-}
-
-/// Validates the `[[keys]]` entries and loads their secrets. Names and secrets must be unique.
+/// Validates the `[[keys]]` entries. The tenants have no valid keys until [`ApiKey::set_secrets`].
 pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError> {
     let mut keys = Vec::new();
     let mut names = HashSet::new();
-    let mut names_by_secret = HashMap::new();
 
     for key in entries {
         let error = |problem: &str| ConfigError::new("keys", format!("{:?}: {problem}", key.name));
@@ -220,20 +225,16 @@ pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigErr
             return Err(error("the name must not be empty or contain white space"));
         }
         if !names.insert(&key.name) {
-            return Err(error("two keys have this name"));
+            return Err(error(
+                "two keys have this name; to give a tenant several keys, put one on each line of its file",
+            ));
         }
         check_key_limits(key).map_err(error)?;
 
-        let secret = Secret::new(read_credential("keys", &key.file)?);
-        if let Some(other) = names_by_secret.insert(secret.clone(), &key.name) {
-            return Err(error(&format!(
-                "the file contains the same key as {other:?}"
-            )));
-        }
-
         keys.push(ApiKey {
             name: key.name.clone(),
-            secret,
+            secrets: Vec::new(),
+            salt_key: Secret::default(),
             limits: RateLimits {
                 requests_max: key.max_requests.and_then(NonZeroU64::new),
                 requests_per_minute: key.requests_per_minute.and_then(NonZeroU64::new),
@@ -282,70 +283,4 @@ fn check_key_limits(key: &KeySettings) -> Result<(), &'static str> {
         );
     }
     Ok(())
-}
-
-pub(super) fn admin_token(path: &Path) -> Result<Secret, ConfigError> {
-    read_credential("admin.token_file", path).map(|text| Secret::new(&text))
-}
-
-/// Returns the `Authorization` header for workers.
-pub(super) fn authorization(setting: &str, path: &Path) -> Result<HeaderValue, ConfigError> {
-    let key = read_credential(setting, path)?;
-    let mut value = HeaderValue::try_from(format!("Bearer {key}"))
-        .expect("the key should contain only printable ASCII characters");
-    value.set_sensitive(true);
-    Ok(value)
-}
-
-/// Loads the certificate chain and private key for the client port.
-pub(super) fn certificate(settings: &TlsSettings) -> Result<Arc<ServerConfig>, ConfigError> {
-    let chain = CertificateDer::pem_file_iter(&settings.cert_file)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .map_err(|cause| pem_error("tls.cert_file", &settings.cert_file, &cause))?;
-    let key = PrivateKeyDer::from_pem_file(&settings.key_file)
-        .map_err(|cause| pem_error("tls.key_file", &settings.key_file, &cause))?;
-    server_config(chain, key)
-}
-
-fn pem_error(setting: &str, path: &Path, cause: &dyn fmt::Display) -> ConfigError {
-    let problem = format!("{path:?} is not a PEM file with the expected content: {cause}");
-    ConfigError::new(setting, problem)
-}
-
-/// Builds a TLS server configuration that offers HTTP/2 and HTTP/1.1 through ALPN.
-fn server_config(
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<Arc<ServerConfig>, ConfigError> {
-    #[expect(deprecated, reason = "see rustls in the workspace's Cargo.toml")]
-    let provider = rustls::crypto::ring::default_provider();
-    let builder = ServerConfig::builder_with_provider(Arc::new(provider));
-    let builder = builder
-        .with_safe_default_protocol_versions()
-        .expect("the crypto provider should support these TLS versions");
-
-    let config = builder.with_no_client_auth().with_single_cert(chain, key);
-    let mut config = config.map_err(|cause| {
-        ConfigError::new("tls", format!("the certificate cannot be used: {cause}"))
-    })?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
-}
-
-/// Returns a TLS configuration with a new self-signed certificate.
-pub(super) fn self_signed() -> Result<Arc<ServerConfig>, ConfigError> {
-    let generated =
-        rcgen::generate_simple_self_signed(["covey-picker".to_owned()]).map_err(|cause| {
-            ConfigError::new("tls", format!("cannot create a certificate: {cause}"))
-        })?;
-    let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der())
-        .map_err(|cause| ConfigError::new("tls", format!("cannot create a key: {cause}")))?;
-    server_config(vec![generated.cert.der().clone()], key)
-}
-
-/// Returns a copy of a TLS configuration that only offers HTTP/2, as gRPC requires.
-pub(super) fn grpc(config: &ServerConfig) -> Arc<ServerConfig> {
-    let mut config = config.clone();
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Arc::new(config)
 }

@@ -1,5 +1,8 @@
 //! [`Settings`] mirrors the TOML configuration file, before validation. `docs/covey.toml` documents every key and its
 //! default.
+//!
+//! Gateways [compare](super::comparison) every setting that is serialized. A setting has `skip_serializing` only if it
+//! belongs to a host, or if [`covey_status::own::shared_settings`] compares it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,25 +11,31 @@ use std::time::Duration;
 
 use covey::{Policy, Role, Transfer};
 use covey_router::ReuseSettings;
-use serde::{Deserialize, Deserializer};
+use covey_status::small_file::{self, SETTINGS_MIB_MAX};
+use serde::{Deserialize, Deserializer, Serialize};
 use toml::de::DeTable;
 
 use super::error::ConfigError;
-use super::key_path::KeyPath;
 use super::mesh::MeshSettings;
 use super::paths;
 use super::quantity::{bytes, duration, duration_or_zero, optional_duration};
 use super::slo::SloSettings;
 
 /// All settings of a gateway.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
     /// TCP address for clients.
+    #[serde(skip_serializing)]
     pub listen: SocketAddr,
     /// TCP address of the admin port: metrics, dashboard and health checks.
+    #[serde(skip_serializing)]
     pub admin_listen: SocketAddr,
+    /// TCP address that serves only the metrics and health checks.
+    #[serde(skip_serializing)]
+    pub metrics_listen: Option<SocketAddr>,
     /// The zone that this gateway is in. It prefers the workers of the same zone.
+    #[serde(skip_serializing)]
     pub zone: Option<String>,
     /// Models assumed for workers that report none. The first is the default for requests without a model.
     pub models: Vec<String>,
@@ -37,19 +46,24 @@ pub struct Settings {
     /// Inference workers.
     pub workers: Vec<WorkerSettings>,
     /// DNS server for service discovery. Default: the system's resolvers.
+    #[serde(skip_serializing)]
     pub dns_server: Option<SocketAddr>,
     /// Kubeconfig file. Default: `$KUBECONFIG`, `~/.kube/config`, then the in-cluster configuration.
+    #[serde(skip_serializing)]
     pub kubeconfig: Option<PathBuf>,
     /// Settings that apply to all workers.
     pub engines: EngineSettings,
     /// The load balancing policy.
-    #[serde(deserialize_with = "policy")]
+    #[serde(deserialize_with = "policy", skip_serializing)]
     pub policy: Policy,
     /// Routing mode by model: `on`, `off` or `shadow`. `*` stands for all models.
+    #[serde(skip_serializing)]
     pub routing_mode: BTreeMap<String, String>,
     /// Whether new conversations queue while active ones fill the KV caches, by model. `*` stands for all models.
+    #[serde(skip_serializing)]
     pub admission_control: BTreeMap<String, bool>,
     /// The service level objective.
+    #[serde(skip_serializing)]
     pub slo: SloSettings,
     /// How long the number of needed workers keeps its earlier value during an outage.
     #[serde(deserialize_with = "duration_or_zero")]
@@ -67,11 +81,13 @@ pub struct Settings {
     /// Number of decisions that `covey explain` can show.
     pub decisions: usize,
     /// Size of the text blocks in which prompts are hashed. Must be the same on all gateways in a mesh.
+    #[serde(skip_serializing)]
     pub block_bytes: u32,
     /// How long an unused prompt is assumed to stay in a worker's cache.
     #[serde(deserialize_with = "duration")]
     pub placement_ttl: Duration,
     /// Directory in which the coverage is saved for warm restarts.
+    #[serde(skip_serializing)]
     pub state_dir: Option<PathBuf>,
     /// How often the coverage is saved.
     #[serde(deserialize_with = "duration")]
@@ -79,10 +95,12 @@ pub struct Settings {
     /// Tokenization.
     pub tokens: TokenSettings,
     /// The gateway mesh. Without a secret, the gateway runs standalone.
+    #[serde(skip_serializing)]
     pub mesh: MeshSettings,
     /// The tenants' API keys. If there are none, authentication is off.
     pub keys: Vec<KeySettings>,
     /// Whether a gateway without keys serves anyone, even if other gateways of its zone have keys.
+    #[serde(skip_serializing)]
     pub allow_unauthenticated: bool,
     /// TLS certificate for the client port.
     pub tls: Option<TlsSettings>,
@@ -95,9 +113,13 @@ pub struct Settings {
     /// Resource limits and timeouts.
     pub limits: LimitSettings,
     /// Logging.
+    #[serde(skip_serializing)]
     pub log: LogSettings,
     /// OpenTelemetry tracing.
     pub traces: TraceSettings,
+    /// Whether the settings come from a file that contains nothing, not even a comment.
+    #[serde(skip)]
+    pub(crate) is_blank: bool,
 }
 
 impl Default for Settings {
@@ -105,6 +127,7 @@ impl Default for Settings {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
             admin_listen: SocketAddr::from(([127, 0, 0, 1], 9080)),
+            metrics_listen: None,
             zone: None,
             models: Vec::new(),
             adapters: Vec::new(),
@@ -139,12 +162,13 @@ impl Default for Settings {
             limits: LimitSettings::default(),
             log: LogSettings::default(),
             traces: TraceSettings::default(),
+            is_blank: false,
         }
     }
 }
 
 /// A `[[workers]]` entry: a single engine, or a service that resolves to several.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WorkerSettings {
     /// Name in the mesh. Default: the URL.
@@ -166,7 +190,7 @@ pub struct WorkerSettings {
     /// Maximum concurrent requests per rank. Default: reported by the worker, or estimated.
     pub slots: Option<u32>,
     /// File with the worker's API key. Default: `engines.api_key_file`.
-    pub api_key_file: Option<KeyPath>,
+    pub api_key_file: Option<PathBuf>,
     /// Number of data-parallel ranks behind the address.
     pub data_parallel: Option<u16>,
     /// The worker's role in prefill/decode (P/D) disaggregation.
@@ -180,7 +204,7 @@ pub struct WorkerSettings {
 }
 
 /// A service discovery method.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Discovery {
     /// One worker per A record (or AAAA record, if there are no A records), on the URL's port.
@@ -212,7 +236,7 @@ impl WorkerSettings {
 }
 
 /// The `[engines]` table: settings that apply to all workers.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EngineSettings {
     /// File with the API key that the workers require.
@@ -265,10 +289,11 @@ impl Default for EngineSettings {
 }
 
 /// The `[tokens]` table: how prompts are tokenized.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenSettings {
     /// By model: `tokenizer.json`, or the directory that contains it. `*` stands for all models.
+    #[serde(skip_serializing)]
     pub tokenizers: BTreeMap<String, PathBuf>,
     /// KV block size in tokens, used until the workers report theirs.
     pub block_tokens: Option<u32>,
@@ -294,12 +319,12 @@ impl Default for TokenSettings {
 }
 
 /// A `[[keys]]` entry: a tenant's API key, rate limits and permissions.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeySettings {
     /// The tenant's name in metrics and logs.
     pub name: String,
-    /// File with the key.
+    /// File with the tenant's keys, one per line.
     pub file: PathBuf,
     /// Maximum in-flight requests, across all gateways.
     pub max_requests: Option<u64>,
@@ -326,7 +351,7 @@ pub struct KeySettings {
 }
 
 /// The `[tls]` table: the certificate for the client port.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsSettings {
     /// PEM file with the certificate chain.
@@ -336,17 +361,18 @@ pub struct TlsSettings {
 }
 
 /// The admin port.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdminSettings {
-    /// File with the token required for admin requests that change state.
+    /// File with the tokens for admin requests that change state, one per line.
     pub token_file: Option<PathBuf>,
     /// Host names that operators use to reach the admin port.
+    #[serde(skip_serializing)]
     pub hosts: Vec<String>,
 }
 
 /// Settings of `covey picker`.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PickerSettings {
     /// Maximum number of addresses in a response: the selected worker and its fallbacks.
@@ -360,7 +386,7 @@ impl Default for PickerSettings {
 }
 
 /// The `[limits]` table: resource limits and timeouts.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitSettings {
     /// Maximum client connections.
@@ -477,7 +503,7 @@ impl Default for LogSettings {
 }
 
 /// The `[traces]` table: OpenTelemetry tracing.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceSettings {
     /// URL of an OpenTelemetry collector (OTLP over HTTP).
@@ -501,18 +527,22 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`] if the file is unreadable or invalid.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = small_file::read(path, SETTINGS_MIB_MAX).map_err(|error| {
             ConfigError::new("--config", format!("cannot read {path:?}: {error}"))
         })?;
 
         let directory = path.parent().unwrap_or(Path::new(""));
-        Self::parse_in(&text, directory).map_err(|error| error.in_file(path))
+        let settings = Self::parse_in(&text, directory).map_err(|error| error.in_file(path))?;
+        Ok(Self {
+            is_blank: text.trim().is_empty(),
+            ..settings
+        })
     }
 
     /// Returns whether the file at `path` sets the top-level `key`. An unreadable or invalid file sets nothing.
     #[must_use]
     pub fn contains(path: &Path, key: &str) -> bool {
-        let text = std::fs::read_to_string(path).unwrap_or_default();
+        let text = small_file::read(path, SETTINGS_MIB_MAX).unwrap_or_default();
         toml::from_str::<toml::Table>(&text).is_ok_and(|table| table.contains_key(key))
     }
 

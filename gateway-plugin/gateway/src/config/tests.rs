@@ -394,9 +394,7 @@ fn keys_have_different_names_and_contents() {
         )
     };
     let config = parse(&(key("a", &one, "max_requests = 3") + &key("b", &two, ""))).expect("valid");
-    assert!(
-        config.keys[0].secret.matches(&[b'a'; 32]) && !config.keys[0].secret.matches(&[b'b'; 32])
-    );
+    assert!(config.keys[0].secrets == [Secret::new([b'a'; 32])]);
     assert_eq!(
         [0, 1].map(|nth| config.keys[nth].limits.requests_max),
         [std::num::NonZeroU64::new(3), None]

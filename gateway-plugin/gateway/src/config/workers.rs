@@ -4,6 +4,7 @@
 //! a second socket. Rank R uses the configured ports plus R.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use axum::http::HeaderValue;
 use covey::{Role, WorkerSpec};
@@ -13,7 +14,7 @@ use url::Url;
 
 use super::error::ConfigError;
 use super::settings::{EngineSettings, WorkerSettings};
-use super::{models, secrets, zones};
+use super::{models, zones};
 
 /// Maximum number of ranks behind one address.
 const RANKS_MAX: u16 = 64;
@@ -36,18 +37,25 @@ fn duplicate_id(first: &WorkerSpec, second: &WorkerSpec) -> ConfigError {
     error(&second.id, &problem)
 }
 
-/// Expands the entries into workers, rejecting duplicate URLs, duplicate IDs and colliding event ports.
+/// Expands the entries into workers, rejecting duplicate URLs, duplicate IDs and colliding event ports. `keys` has the
+/// `Authorization` header for each key file.
 pub(super) fn parse(
     entries: &[WorkerSettings],
     engines: &EngineSettings,
     has_remote_peers: bool,
+    keys: &BTreeMap<PathBuf, HeaderValue>,
 ) -> Result<Vec<WorkerSpec>, ConfigError> {
     let mut workers: Vec<WorkerSpec> = Vec::new();
     let mut urls = BTreeSet::new();
     let mut indices_by_id = BTreeMap::new();
 
     for entry in entries {
-        let spec = spec(entry, has_remote_peers)?;
+        let mut spec = spec(entry, has_remote_peers)?;
+        spec.authorization = entry
+            .api_key_file
+            .as_ref()
+            .and_then(|path| keys.get(path))
+            .cloned();
         if !urls.insert(spec.url.clone()) {
             return Err(error(
                 &spec.id,
@@ -102,7 +110,6 @@ fn spec(entry: &WorkerSettings, has_remote_peers: bool) -> Result<WorkerSpec, Co
     spec.context_tokens = entry.context_tokens;
     spec.offload_tokens = entry.offload_tokens;
     spec.slots = entry.slots;
-    spec.authorization = authorization(entry)?;
     spec.zone = zones::parse("workers.zone", entry.zone.as_deref())?;
     spec.role = entry.role;
     spec.bootstrap_port = entry.bootstrap_port.unwrap_or(spec.bootstrap_port);
@@ -127,24 +134,9 @@ pub(super) fn overrides(entry: &WorkerSettings) -> Result<ModelOverrides, Config
         return Err(ConfigError::new("workers.slots", problem));
     }
 
-    // Read the key file now. A service's workers are discovered later, when an error could no longer abort startup.
-    authorization(entry)?;
-
     let models = models::names("workers.models", &entry.models)?;
     let adapters = models::adapters("workers.adapters", &entry.adapters, &models)?;
     Ok(ModelOverrides { models, adapters })
-}
-
-/// Returns the `Authorization` header for the worker's API key, reading the key file on first use.
-fn authorization(entry: &WorkerSettings) -> Result<Option<HeaderValue>, ConfigError> {
-    let Some(file) = &entry.api_key_file else {
-        return Ok(None);
-    };
-    if file.header.get().is_none() {
-        let header = secrets::authorization("workers.api_key_file", &file.path)?;
-        file.header.get_or_init(|| header);
-    }
-    Ok(file.header.get().cloned())
 }
 
 /// Returns the worker's KV event endpoints, or `None` if none are configured.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 pub use self::tracked::TrackedRequest;
 use crate::app::control_plane::ControlPlane;
-use crate::app::{RunError, bind};
+use crate::app::{RunError, bind_operator_ports};
 use crate::config::{Config, ConfigError, Settings};
 use crate::gateway::Gateway;
 use crate::http::keys::Identity;
@@ -40,14 +40,14 @@ impl Embedded {
         let load = move || Config::new(&Settings::read(&path)?)?.into_embedded();
         let config = load()?;
 
-        let admin_socket = bind("admin_listen", config.admin_listen)?;
-        let admin_address = admin_socket.local_addr().map_err(RunError::System)?;
+        let ports = bind_operator_ports(&config)?;
+        let admin_address = ports.admin.local_addr().map_err(RunError::System)?;
         let covey = Covey::start(config.covey.clone()).map_err(RunError::Covey)?;
         let covey = Arc::new(covey);
         let gateway = Arc::new(Gateway::new(config, Box::new(load), covey));
 
         Ok(Self {
-            control_plane: Mutex::new(Some(ControlPlane::start(&gateway, admin_socket))),
+            control_plane: Mutex::new(Some(ControlPlane::start(&gateway, ports))),
             gateway,
             admin_address,
         })

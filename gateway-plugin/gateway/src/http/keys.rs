@@ -3,7 +3,7 @@
 //! Each key identifies one tenant. The router keeps the rate limit state, and issues a [`Permit`] for each request that
 //! it allows. Keys can be replaced at run time, so long-lived requests check theirs again after a reload.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -79,11 +79,19 @@ impl Drop for KeyGuard {
 /// The currently configured API keys.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
-    by_secret: ArcSwap<HashMap<Secret, Key>>,
+    table: ArcSwap<KeyTable>,
     replaced: Notify,
     fingerprint: AtomicU64,
     /// Whether all requests are refused, because the zone may require keys that this gateway lacks.
     is_locked: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct KeyTable {
+    /// The settings of each entry list only the secret under which it is stored.
+    by_secret: HashMap<Secret, Key>,
+    /// Every tenant's usage by name, even if all its keys have been revoked. Without tenants, authentication is off.
+    tenants: BTreeMap<Arc<str>, Arc<KeyUsage>>,
 }
 
 /// An API key with its usage counters.
@@ -174,22 +182,24 @@ fn go_duration(duration: Duration) -> String {
 impl Keys {
     /// Replaces all keys and wakes the requests that need to recheck theirs. Usage counters carry over by name.
     pub(crate) fn replace(&self, keys: &[ApiKey]) {
-        let previous = self.by_secret.load();
-        let usage_by_name: HashMap<_, _> = previous
-            .values()
-            .map(|key| (&*key.usage.name, &key.usage))
-            .collect();
-
-        let mut by_secret = HashMap::with_capacity(keys.len());
+        let previous = self.table.load();
+        let mut table = KeyTable::default();
         for key in keys {
-            let usage = match usage_by_name.get(key.name.as_str()) {
-                Some(&usage) => Arc::clone(usage),
-                None => Arc::new(new_usage(key)),
-            };
-            let settings = Arc::new(key.clone());
-            by_secret.insert(key.secret.clone(), Key { settings, usage });
+            let usage = previous.tenants.get(key.name.as_str()).cloned();
+            let usage = usage.unwrap_or_else(|| Arc::new(new_usage(key)));
+
+            let mut settings = key.clone();
+            for secret in std::mem::take(&mut settings.secrets) {
+                settings.secrets = vec![secret.clone()];
+                let entry = Key {
+                    settings: Arc::new(settings.clone()),
+                    usage: Arc::clone(&usage),
+                };
+                table.by_secret.insert(secret, entry);
+            }
+            table.tenants.insert(Arc::clone(&usage.name), usage);
         }
-        self.by_secret.store(Arc::new(by_secret));
+        self.table.store(Arc::new(table));
 
         // A sum makes the fingerprint independent of the key order.
         let fingerprint = keys
@@ -215,8 +225,9 @@ impl Keys {
     /// Summarizes the keys for comparison between gateways. The 16-bit hash is too short to confirm a guessed secret.
     pub(crate) fn summary(&self) -> String {
         let hash = self.fingerprint.load(Ordering::Relaxed) >> 48;
-        match self.by_secret.load().len() {
-            0 => NO_KEYS.to_owned(),
+        let table = self.table.load();
+        match table.by_secret.len() {
+            _ if table.tenants.is_empty() => NO_KEYS.to_owned(),
             1 => format!("1 key (#{hash:04x})"),
             count => format!("{count} keys (#{hash:04x})"),
         }
@@ -224,10 +235,7 @@ impl Keys {
 
     /// Returns every tenant's usage, sorted by name.
     pub(crate) fn usage(&self) -> Vec<Arc<KeyUsage>> {
-        let keys = self.by_secret.load();
-        let mut all: Vec<_> = keys.values().map(|key| Arc::clone(&key.usage)).collect();
-        all.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        all
+        self.table.load().tenants.values().cloned().collect()
     }
 
     /// Completes at the first reload after this call.
@@ -250,14 +258,14 @@ impl Keys {
             return Err(Fault::KeysMissing);
         }
 
-        let keys = self.by_secret.load();
-        if original.is_none() && keys.is_empty() {
+        let table = self.table.load();
+        if original.is_none() && table.tenants.is_empty() {
             return Ok(None);
         }
 
         let key = match original {
-            Some(original) => keys.get(&original.secret),
-            None => unchecked.and_then(|text| keys.get(&Secret::new(text))),
+            Some(original) => table.by_secret.get(&original.secrets[0]),
+            None => unchecked.and_then(|text| table.by_secret.get(&Secret::new(text))),
         };
         let key = key.ok_or(Fault::InvalidKey)?;
         Ok(Some(Arc::clone(&key.settings)))
@@ -283,11 +291,11 @@ impl Keys {
             return Err(Fault::KeysMissing);
         }
 
-        let keys = self.by_secret.load();
-        if keys.is_empty() {
+        let table = self.table.load();
+        if table.tenants.is_empty() {
             return Ok(None);
         }
-        let key = presented_key(headers).and_then(|text| keys.get(&Secret::new(text)));
+        let key = presented_key(headers).and_then(|text| table.by_secret.get(&Secret::new(text)));
         key.cloned().map(Some).ok_or(Fault::InvalidKey)
     }
 }

@@ -17,6 +17,7 @@ use tracing::Instrument as _;
 
 use super::context::RequestContext;
 use super::exchange::{AttemptOutcome, exchange};
+use super::isolation::Protection;
 use super::observer::Observer;
 use super::outgoing::Outgoing;
 use super::prefill::{self, Stopped};
@@ -116,6 +117,13 @@ async fn attempt(
     spans::record_decision(&span, &decision);
     drop(span);
 
+    let usage_edit = outgoing.usage_edit.as_deref().filter(|_| {
+        let paths = lease.worker().description().engine.usage_chunk_paths;
+        dispatch
+            .request()
+            .api
+            .is_some_and(|api| paths.contains(&api.path()))
+    });
     let mut protected = None;
     if let Some(isolation) = &outgoing.isolation {
         // This worker may have been unknown when the request arrived.
@@ -125,8 +133,13 @@ async fn attempt(
             return Ok((retryable, decision));
         }
         let router = &context.frontend.router;
-        let protection =
-            isolation.protect(router, dispatch.request(), lease.worker(), decision.role);
+        let protection = isolation.protect(
+            router,
+            dispatch.request(),
+            lease.worker(),
+            decision.role,
+            usage_edit.is_some(),
+        );
         let Some(protection) = protection else {
             lease.withdraw();
             if !lease.is_spare() {
@@ -134,6 +147,9 @@ async fn attempt(
             }
             return Ok((AttemptOutcome::fatal(Fault::NotIsolated), decision));
         };
+        protected = Some(outgoing.protected(protection, decision.role));
+    } else if let Some(edit) = usage_edit {
+        let protection = Protection::for_usage(edit.clone());
         protected = Some(outgoing.protected(protection, decision.role));
     }
     let outgoing = protected.as_deref().unwrap_or(outgoing);

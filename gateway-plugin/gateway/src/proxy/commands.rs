@@ -73,6 +73,7 @@ pub(crate) async fn broadcast<B: From<String>>(
         upgrade: None,
         unchecked_key: None,
         isolation: None,
+        usage_edit: None,
         protection: Default::default(),
     };
 

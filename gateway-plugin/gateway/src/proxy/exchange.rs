@@ -223,11 +223,17 @@ pub(super) async fn exchange(
     let failed = FailedAttempt::take(&mut observer, failure);
     let mut headers = headers::downstream(&head.headers);
     let redactor = outgoing.protection.redact(&mut headers);
+    let usage_filter = outgoing.protection.usage_filter(&mut headers);
     let mut response = Response::new(match payload {
-        Payload::Ended(held) => match redactor {
-            Some(mut redactor) => ClientBody::whole(redactor.redact(&held)),
-            None => ClientBody::whole(held),
-        },
+        Payload::Ended(mut held) => {
+            if let Some(mut filter) = usage_filter {
+                held = [filter.filter(&held), filter.finish()].concat().into();
+            }
+            match redactor {
+                Some(mut redactor) => ClientBody::whole(redactor.redact(&held)),
+                None => ClientBody::whole(held),
+            }
+        }
         Payload::Body(held, body) => {
             // Keep-alives cannot be inserted into a body that has a Content-Length.
             let is_open_stream =
@@ -235,7 +241,7 @@ pub(super) async fn exchange(
             let keep_alive = is_open_stream
                 .then(|| KeepAlive::for_request(dispatch.request().api, &outgoing.headers));
             let relay = Relay::new(held, body, observer, keep_alive);
-            ClientBody::Relay(relay.redacted(redactor))
+            ClientBody::Relay(relay.edited(usage_filter, redactor))
         }
         Payload::Upgraded { client, worker } => {
             websocket::add_headers(&mut headers);

@@ -352,6 +352,7 @@ async fn prepare(
     };
     let _render_span = upgrade.is_none().then(|| context.record.spans.render());
     let mut planned = None;
+    let mut usage_edit = None;
     let (request, body) = match body {
         // Drop any body sent with a WebSocket handshake, because it would bypass the rules.
         _ if upgrade.is_some() => {
@@ -362,6 +363,7 @@ async fn prepare(
         Upload::Whole(buffer) => {
             let prepared = request::prepare(context, &rules, &head, buffer).await?;
             planned = prepared.isolation;
+            usage_edit = prepared.usage_edit;
             (prepared.request, Upload::Whole(prepared.body))
         }
         Upload::Streamed(body) => {
@@ -395,6 +397,7 @@ async fn prepare(
         body,
         upgrade,
         isolation: planned.or(rules.isolation).map(Box::new),
+        usage_edit: usage_edit.map(Box::new),
         protection: Protection::default(),
     };
     Ok((request, outgoing))

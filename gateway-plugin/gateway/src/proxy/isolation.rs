@@ -16,13 +16,14 @@ use std::collections::BTreeSet;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use covey::{Api, Request, Role, Work};
-use covey_prompt::{Edit, Object, Redactor};
+use covey_prompt::{Edit, Object, Redactor, UsageFilter};
 use covey_router::Router;
 use covey_router::engine::{EngineKind, SaltSupport};
 use covey_router::workers::Worker;
 
+use super::stream_usage::Change;
 use crate::config::{ApiKey, Config, Isolate};
-use crate::http::routes;
+use crate::http::{headers, routes};
 
 /// Request fields that make an engine send extra events, whose mere presence reveals a cache hit. The first is
 /// llama.cpp's, and the second SGLang's.
@@ -42,6 +43,8 @@ pub(crate) struct Isolation {
     pub(super) is_required: bool,
     /// `None` unless the body is a JSON object that the gateway can edit.
     edits: Option<BodyEdits>,
+    /// The same edits, combined with the one that asks for a stream's usage.
+    edits_with_usage: Option<BodyEdits>,
 }
 
 /// The two forms in which a body can be sent.
@@ -50,6 +53,24 @@ struct BodyEdits {
     salted: Edit,
     /// `None` if the body needs no change.
     unsalted: Option<Edit>,
+}
+
+impl BodyEdits {
+    fn new(object: &Object<'_>, salt: &str, usage: Option<&Change>) -> Self {
+        let mut salting = vec![("cache_salt", Some(salt.to_owned()))];
+        salting.extend(usage.cloned());
+
+        let present = REVEALING_FIELDS
+            .into_iter()
+            .filter(|name| object.get(name).is_some());
+        let mut removals: Vec<_> = present.map(|name| (name, None)).collect();
+        removals.extend(usage.cloned());
+
+        Self {
+            salted: object.edit(&salting),
+            unsalted: (!removals.is_empty()).then(|| object.edit(&removals)),
+        }
+    }
 }
 
 /// How one attempt is isolated.
@@ -61,6 +82,8 @@ pub(super) struct Protection {
     pub(super) may_be_rejected: bool,
     /// Whether cached tokens are removed from the response.
     pub(super) redacts: bool,
+    /// Whether `edit` asks for a stream's usage, which the client must not get.
+    pub(super) hides_usage: bool,
     /// Whether the response is JSON or events, whatever its content type says. A transcription can be plain text.
     expects_json: bool,
 }
@@ -86,26 +109,27 @@ impl Isolation {
             tenant_name: tenant_name.unwrap_or_default().trim_ascii().to_vec(),
             is_required: key.isolate == Isolate::Required && uses_cache,
             edits: None,
+            edits_with_usage: None,
         })
     }
 
     /// Plans the edits of a body, and returns the salt as JSON. `object` is the parsed body, if it is a JSON object.
-    pub(crate) fn plan(&mut self, key: &ApiKey, object: Option<&Object<'_>>) -> String {
+    /// `usage` is a further change that some attempts will need.
+    pub(crate) fn plan(
+        &mut self,
+        key: &ApiKey,
+        object: Option<&Object<'_>>,
+        usage: Option<&Change>,
+    ) -> String {
         // The client's salt is mixed in, so that it can partition the tenant's cache, but never select another one.
         let client_salt = object.and_then(|object| object.get("cache_salt"));
         let client_salt = client_salt.filter(|json| *json != b"null");
         let salt = format!("\"{}\"", key.cache_salt(&self.tenant_name, client_salt));
 
-        self.edits = object.map(|object| {
-            let is_revealing = REVEALING_FIELDS
-                .iter()
-                .any(|name| object.get(name).is_some());
-            let removals = REVEALING_FIELDS.map(|name| (name, None));
-            BodyEdits {
-                salted: object.edit(&[("cache_salt", Some(salt.clone()))]),
-                unsalted: is_revealing.then(|| object.edit(&removals)),
-            }
-        });
+        if let Some(object) = object {
+            self.edits = Some(BodyEdits::new(object, &salt, None));
+            self.edits_with_usage = usage.map(|usage| BodyEdits::new(object, &salt, Some(usage)));
+        }
         salt
     }
 
@@ -140,12 +164,14 @@ impl Isolation {
     }
 
     /// Decides how to isolate an attempt at `worker`, which has `role` in it. Returns `None` to refuse the request.
+    /// `asks_for_usage` adds the change that was planned for that.
     pub(super) fn protect(
         &self,
         router: &Router,
         request: &Request,
         worker: &Worker,
         role: Role,
+        asks_for_usage: bool,
     ) -> Option<Protection> {
         let mut support = worker.salt_support(&self.path);
         if role == Role::Decode {
@@ -165,17 +191,24 @@ impl Isolation {
         }
 
         let expects_json = request.api.is_some();
-        Some(match &self.edits {
+        let edits = if asks_for_usage {
+            &self.edits_with_usage
+        } else {
+            &self.edits
+        };
+        Some(match edits {
             Some(edits) if support != SaltSupport::Absent => Protection {
                 edit: Some(edits.salted.clone()),
                 may_be_rejected: support == SaltSupport::Uncertain,
                 redacts: support == SaltSupport::Uncertain,
+                hides_usage: asks_for_usage,
                 expects_json,
             },
             edits => Protection {
                 edit: edits.as_ref().and_then(|edits| edits.unsalted.clone()),
                 may_be_rejected: false,
                 redacts: true,
+                hides_usage: asks_for_usage,
                 expects_json,
             },
         })
@@ -203,6 +236,24 @@ impl Isolation {
 }
 
 impl Protection {
+    /// Returns the protection of an attempt that needs no isolation, but asks for a stream's usage with `edit`.
+    pub(super) fn for_usage(edit: Edit) -> Self {
+        Self {
+            edit: Some(edit),
+            hides_usage: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the filter that removes the usage which the client has not asked for, if the response can contain any.
+    pub(super) fn usage_filter(&self, headers: &mut HeaderMap) -> Option<Box<UsageFilter>> {
+        if !self.hides_usage || !headers::is_event_stream(headers) || !self.is_json(headers) {
+            return None;
+        }
+        headers.remove(CONTENT_LENGTH);
+        Some(Box::default())
+    }
+
     /// Removes the response headers that could reveal cached tokens. Returns the redactor for the body, unless the body
     /// stays unchanged.
     pub(super) fn redact(&self, headers: &mut HeaderMap) -> Option<Box<Redactor>> {

@@ -4,6 +4,7 @@ use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use bytes::Bytes;
 use covey::{Role, WorkerSpec};
+use covey_prompt::Edit;
 use hyper::upgrade::OnUpgrade;
 
 use super::isolation::{Isolation, Protection};
@@ -30,12 +31,14 @@ pub(super) struct Outgoing {
     pub(super) upgrade: Option<OnUpgrade>,
     /// `None` if the tenant shares the cache, or if [`Self::protected`] has applied the isolation.
     pub(super) isolation: Option<Box<Isolation>>,
+    /// The edit that asks for a stream's usage, if a token quota needs that. `None` after [`Self::protected`].
+    pub(super) usage_edit: Option<Box<Edit>>,
     /// How the current attempt is isolated.
     pub(super) protection: Protection,
 }
 
 impl Outgoing {
-    /// Returns the request for one attempt of an isolated tenant, at a worker that has `role` in it.
+    /// Returns the request for one attempt whose body or response is edited, at a worker that has `role` in it.
     pub(super) fn protected(&self, mut protection: Protection, role: Role) -> Box<Self> {
         let mut headers = self.headers.clone();
         if protection.redacts {
@@ -63,6 +66,7 @@ impl Outgoing {
             upgrade: self.upgrade.clone(),
             unchecked_key: None,
             isolation: None,
+            usage_edit: None,
             protection,
             ..*self
         })

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_prompt::Redactor;
+use covey_prompt::{Redactor, UsageFilter};
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::task::coop;
@@ -49,6 +49,7 @@ struct State {
     /// `None` if this response gets no keep-alives.
     keep_alive: Option<KeepAliveTimer>,
     /// `None` if the body is relayed unchanged.
+    usage_filter: Option<Box<UsageFilter>>,
     redactor: Option<Box<Redactor>>,
     source: Source,
     /// Segments that have been read and observed, but not yet sent to the client.
@@ -110,6 +111,7 @@ impl Relay {
             keep_alive,
             incoming,
             observer,
+            usage_filter: None,
             redactor: None,
             source,
             buffered_bytes,
@@ -122,9 +124,16 @@ impl Relay {
         Self(state)
     }
 
-    /// Passes the whole body through `redactor`, if there is one.
-    pub(super) fn redacted(self, redactor: Option<Box<Redactor>>) -> Self {
-        self.0.lock().redactor = redactor;
+    /// Passes the whole body through `usage_filter`, and then through `redactor`.
+    pub(super) fn edited(
+        self,
+        usage_filter: Option<Box<UsageFilter>>,
+        redactor: Option<Box<Redactor>>,
+    ) -> Self {
+        let mut state = self.0.lock();
+        state.usage_filter = usage_filter;
+        state.redactor = redactor;
+        drop(state);
         self
     }
 
@@ -140,6 +149,9 @@ impl Relay {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let mut state = self.0.lock();
         let mut frame = state.poll_frame(cx);
+        if let Some(filter) = &mut state.usage_filter {
+            filter_usage(filter, &mut frame);
+        }
         if let Some(redactor) = &mut state.redactor
             && let Poll::Ready(Some(Ok(frame))) = &mut frame
             && let Some(data) = frame.data_mut()
@@ -153,12 +165,16 @@ impl Relay {
 
     pub(crate) fn is_end_stream(&self) -> bool {
         let state = self.0.lock();
-        state.buffered.is_empty() && matches!(state.source, Source::Ended(None))
+        let is_holding = state
+            .usage_filter
+            .as_ref()
+            .is_some_and(|filter| filter.is_holding());
+        state.buffered.is_empty() && !is_holding && matches!(state.source, Source::Ended(None))
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
         let state = self.0.lock();
-        if state.redactor.is_some() {
+        if state.redactor.is_some() || state.usage_filter.is_some() {
             return SizeHint::default();
         }
         let Some(remaining) = state.incoming.size_hint().exact() else {
@@ -166,6 +182,24 @@ impl Relay {
         };
         let buffered: usize = state.buffered.iter().map(Vec::len).sum();
         SizeHint::with_exact(remaining + buffered as u64)
+    }
+}
+
+/// Filters the data in a `frame`. At the end of the body, inserts a frame with what the filter has held back.
+fn filter_usage(
+    filter: &mut UsageFilter,
+    frame: &mut Poll<Option<Result<Frame<Bytes>, io::Error>>>,
+) {
+    match frame {
+        Poll::Ready(Some(Ok(frame))) => {
+            if let Some(data) = frame.data_mut() {
+                *data = filter.filter(data).into();
+            }
+        }
+        Poll::Ready(end @ None) if filter.is_holding() => {
+            *end = Some(Ok(Frame::data(filter.finish().into())))
+        }
+        Poll::Ready(_) | Poll::Pending => {}
     }
 }
 

@@ -10,7 +10,7 @@ use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, Method};
 use bytes::Bytes;
 use covey::{Api, Request, Work};
-use covey_prompt::{Object, Preparation};
+use covey_prompt::{Edit, Object, Preparation};
 use covey_router::session;
 
 use super::alias;
@@ -18,6 +18,7 @@ use super::context::RequestContext;
 use super::frontend::Frontend;
 use super::isolation::Isolation;
 use super::rules::{Checked, Rules, has_foreign_charset};
+use super::stream_usage;
 use crate::config::ApiKey;
 use crate::http::fault::Fault;
 use crate::http::upload::Buffer;
@@ -46,6 +47,8 @@ pub(crate) struct Prepared {
     pub(crate) original_len: Option<usize>,
     /// The request's isolation, with the edits that it has planned for `body`.
     pub(crate) isolation: Option<Isolation>,
+    /// The edit of `body` that asks for a stream's usage, if a token quota needs that.
+    pub(crate) usage_edit: Option<Edit>,
 }
 
 /// Sanitizes and parses a fully buffered body, on another thread if that is expensive.
@@ -111,6 +114,8 @@ fn edit_and_parse(
     if let Some(api) = api {
         record.sample_body(api, &buffer.bytes, router.clock().now().as_micros());
     }
+    let key_and_object = rules.key.as_deref().zip(object.as_ref());
+    let usage = key_and_object.and_then(|(key, object)| stream_usage::plan(key, api, object));
     let mut isolation = rules.isolation;
     let request = read(
         frontend,
@@ -118,14 +123,19 @@ fn edit_and_parse(
         &buffer.bytes,
         object.as_ref(),
         isolation.as_mut().zip(rules.key.as_deref()),
+        usage.as_ref(),
     );
-    drop(object);
+    let usage_edit = object
+        .zip(usage)
+        .filter(|_| request.is_stream)
+        .map(|(object, usage)| object.edit(&[usage]));
 
     let prepared = Prepared {
         request,
         body: buffer.freeze(),
         original_len,
         isolation,
+        usage_edit,
     };
     Ok((prepared, checked))
 }
@@ -137,6 +147,7 @@ fn read(
     body: &[u8],
     object: Option<&Object<'_>>,
     isolated: Option<(&mut Isolation, &ApiKey)>,
+    usage: Option<&stream_usage::Change>,
 ) -> Request {
     let router = &frontend.router;
     let mut preparation = Preparation {
@@ -147,7 +158,7 @@ fn read(
         return router.read_prepared(api, body, preparation);
     };
 
-    let salt = isolation.plan(key, object);
+    let salt = isolation.plan(key, object, usage);
     preparation.cache_salt = Some(&salt);
     let mut request = router.read_prepared(api, body, preparation);
     isolation.adapt_lookup(router, &mut request);
@@ -177,6 +188,7 @@ pub(crate) fn from_prefix(
         prefix,
         None,
         isolated,
+        None,
     );
     finish_and_authorize(&mut request, context, rules, head, Checked::default())?;
     Ok(request)
@@ -228,6 +240,7 @@ fn finish_and_authorize(
     if let Some(isolation) = &rules.isolation
         && isolation.is_refused(&context.frontend.router, request)
     {
+        context.record.on_parsed(&context.frontend.router, request);
         return Err(Fault::NotIsolated);
     }
 
@@ -236,6 +249,7 @@ fn finish_and_authorize(
         && key.models.is_some()
         && (head.path.contains("/models") || !allows_model(key, context, request))
     {
+        context.record.on_parsed(&context.frontend.router, request);
         return Err(Fault::ModelNotFound);
     }
     Ok(())

@@ -7,12 +7,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use axum::http::header::{HOST, HeaderValue};
 use axum::http::uri::{Scheme, Uri};
 use axum::http::{Request, Response};
 use covey::internal::{is_local_resource_error, tls_config};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::connect::HttpConnector;
+use rustls::ClientConfig;
 use tower::Service as _;
 
 use super::connection::{Connection, ConnectionPool, ResponseBody};
@@ -38,21 +40,26 @@ pub(crate) struct SendError {
 
 /// Connections to all workers.
 pub(crate) struct Upstream {
-    connector: HttpsConnector<HttpConnector>,
+    connector: ArcSwap<HttpsConnector<HttpConnector>>,
+    tls: Arc<ClientConfig>,
     pool: Arc<ConnectionPool>,
 }
 
 impl Upstream {
     /// Creates a client for HTTP and HTTPS workers that trusts the platform's CA certificates.
     pub(crate) fn new(connect_timeout: Duration) -> Self {
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config())
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(tcp_connector(connect_timeout));
+        let tls = Arc::new(tls_config());
+        Self {
+            connector: ArcSwap::from_pointee(connector(connect_timeout, &tls)),
+            tls,
+            pool: Arc::default(),
+        }
+    }
 
-        let pool = Arc::default();
-        Self { connector, pool }
+    /// Changes the timeout for new connections.
+    pub(crate) fn set_connect_timeout(&self, timeout: Duration) {
+        self.connector
+            .store(Arc::new(connector(timeout, &self.tls)));
     }
 
     /// Sends a request to the worker in its URI and returns the response.
@@ -112,7 +119,7 @@ impl Upstream {
 
     /// Opens a new connection, including the TLS handshake for an HTTPS worker.
     async fn connect(&self, uri: Uri) -> Result<Connection, SendError> {
-        let mut connector = self.connector.clone();
+        let mut connector = HttpsConnector::clone(&self.connector.load());
         poll_fn(|cx| connector.poll_ready(cx))
             .await
             .map_err(|error| connect_error(&*error))?;
@@ -181,7 +188,7 @@ fn host(uri: &Uri) -> HeaderValue {
     HeaderValue::from_str(value).expect("a URI's host should be a valid header value")
 }
 
-fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
+fn connector(connect_timeout: Duration, tls: &Arc<ClientConfig>) -> HttpsConnector<HttpConnector> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_keepalive(Some(KEEPALIVE_IDLE));
@@ -189,7 +196,7 @@ fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
     connector.enforce_http(false);
     connector.set_connect_timeout(Some(connect_timeout));
-    connector
+    HttpsConnector::from((connector, Arc::clone(tls)))
 }
 
 fn source_chain<'a>(

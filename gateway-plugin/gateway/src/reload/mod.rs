@@ -1,8 +1,12 @@
-//! Hot reload: [`Reloader`] applies new settings, mesh secrets and discovered workers to a running gateway, without
+//! Hot reload: [`Reloader`] applies new settings, credentials and discovered workers to a running gateway, without
 //! interrupting in-flight requests.
+//!
+//! Credential files are polled rather than watched, because Kubernetes updates a mounted file by swapping a symlink higher
+//! up in its path.
 
 mod cache_sizes;
 mod rotation;
+mod stable;
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -12,6 +16,7 @@ use covey::Covey;
 use covey::internal::supervise_blocking;
 use covey_mesh_net::SecretFile;
 use covey_router::MESH_WORKERS_MAX;
+use covey_status::SecretProblem;
 use covey_status::text::list;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -19,14 +24,19 @@ use tracing::{info, warn};
 
 pub(crate) use self::cache_sizes::cache_size_warning;
 pub(crate) use self::rotation::Rotation;
+use self::stable::Stable;
 use crate::client_gate::ClientGate;
-use crate::config::{Config, ConfigError, ConfigSource, SharedConfig, read_secret_file};
+use crate::config::{
+    Config, ConfigError, ConfigSource, CredentialFiles, SharedConfig, read_secret_file,
+};
 use crate::discovery::Services;
 use crate::http::budgets::Budgets;
 use crate::http::keys::Keys;
+use crate::proxy::upstream::Upstream;
+use crate::telemetry::logging;
 use crate::telemetry::record::Telemetry;
 
-const SECRETS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The only writer of the shared configuration and of the state derived from it.
 pub(crate) struct Reloader {
@@ -39,7 +49,10 @@ pub(crate) struct Reloader {
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) services: Arc<Services>,
     pub(crate) rotation: Mutex<Rotation>,
+    /// What is wrong with the credential files, other than the mesh's secret file.
+    pub(crate) credential_errors: Mutex<Vec<ConfigError>>,
     pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) upstream: Arc<Upstream>,
 }
 
 impl Reloader {
@@ -70,45 +83,30 @@ impl Reloader {
     }
 
     /// Switches to the `new` configuration. Settings that need a restart are returned and do not take effect.
-    fn apply(&self, new: Config) -> Result<Vec<&'static str>, ConfigError> {
+    fn apply(&self, mut new: Config) -> Result<Vec<&'static str>, ConfigError> {
         let old = self.config.load_full();
-        let needs_restart = old.fixed_differences(&new);
+        if new.settings.is_blank && !old.settings.is_blank {
+            return Err(ConfigError::blank_file());
+        }
 
-        let found = self.services.found.lock().clone();
-        let mut workers = new.workers.replacing(&old.covey, &found)?;
-        new.workers
-            .remove_excess(&mut workers, &old.covey.workers, self.workers_max(&old));
-        let mut covey = new.covey.clone();
-        covey.workers = workers;
-        covey.keep_fixed(&old.covey);
-        let new = Config {
-            listen: old.listen,
-            admin_listen: old.admin_listen,
-            covey,
-            decisions: old.decisions,
-            log: old.log.clone(),
-            traces: old.traces.clone(),
-            protocol: old.protocol,
-            test_hooks: old.test_hooks,
-            ..new
-        };
+        new.keep_fixed(&old);
         self.gate.check_reload(&new)?;
-
-        // Reconfigure the router first, so that an error leaves everything unchanged.
-        let reconfigured = self.covey.reconfigure(new.covey.clone());
-        reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
+        let new = self.switch(&old, new)?;
+        self.credential_errors.lock().clear();
 
         if new.authentication() != old.authentication() {
             info!("authentication is now {}", new.authentication());
         }
+        if new.seeds() != old.seeds() {
+            self.covey.mesh().set_seeds(&new.seeds());
+        }
+        logging::apply(&new.log);
+        self.telemetry.set_access_log(new.log.access);
+        self.upstream
+            .set_connect_timeout(new.limits.connect_timeout);
         self.budgets.configure(&new);
-        self.config.store(Arc::new(new));
-
-        // Replacing the keys makes queued requests check their access, which needs the new model aliases.
-        let config = self.config.load();
-        self.keys.replace(&config.keys);
-        self.gate.on_reload(&config);
-        for key in &config.keys {
+        self.gate.on_reload(&new);
+        for key in &new.keys {
             self.covey
                 .router()
                 .rate_limiter()
@@ -117,7 +115,50 @@ impl Reloader {
 
         self.services.reloaded.notify_one();
         self.telemetry.results.lock().record_reload();
-        Ok(needs_restart)
+        Ok(new.needs_restart.clone())
+    }
+
+    /// Hands the workers and keys of `new` to the router and the client port. After an error, nothing has changed.
+    fn switch(&self, old: &Config, mut new: Config) -> Result<Arc<Config>, ConfigError> {
+        let found = self.services.found.lock().clone();
+        let mut workers = new.workers.replacing(&old.covey, &found)?;
+        new.workers
+            .remove_excess(&mut workers, &old.covey.workers, self.workers_max(old));
+        new.covey.workers = workers;
+
+        let reconfigured = self.covey.reconfigure(new.covey.clone());
+        reconfigured.map_err(|error| ConfigError::new("configuration", error))?;
+        let new = Arc::new(new);
+        self.config.store(Arc::clone(&new));
+
+        // Replacing the keys makes queued requests check their access, which needs the new model aliases.
+        self.keys.replace(&new.keys);
+        Ok(new)
+    }
+
+    /// Applies changed credential files to the settings in effect. Edits of the configuration file wait for a reload.
+    fn apply_credentials(&self, files: CredentialFiles) {
+        let old = self.config.load_full();
+        if files == old.credentials.files {
+            return;
+        }
+
+        let (new, mut errors) = old.with_credential_files(files);
+        if new.credentials.kubeconfig != old.credentials.kubeconfig {
+            self.services.reloaded.notify_one();
+        }
+        if let Err(error) = self.switch(&old, new.clone()) {
+            // Discovery has found workers that cannot be used, which must not hold up a revocation.
+            self.keys.replace(&new.keys);
+            self.config.store(Arc::new(new));
+            errors.push(error);
+        }
+
+        info!("the credential files have changed");
+        for error in &errors {
+            warn!("{}", SecretProblem::Credential.text(&error.to_string()));
+        }
+        *self.credential_errors.lock() = errors;
     }
 
     /// Updates the worker list from the latest service discovery results. Does nothing if the list is unchanged.
@@ -172,25 +213,28 @@ impl Reloader {
         MESH_WORKERS_MAX - in_use.saturating_sub(current.covey.workers.len())
     }
 
-    /// Polls the mesh secret file until the task is aborted. Returns immediately if the mesh is off.
-    pub(crate) async fn watch_secrets(self: Arc<Self>) {
-        if self.covey.mesh().bound_address().is_none() {
-            return;
-        }
-
+    /// Polls the mesh secret file and all other credential files until the task is aborted.
+    pub(crate) async fn watch_credentials(self: Arc<Self>) {
         // File reads can block, so the loop runs on a blocking thread. It also sleeps there, because a runtime timer
         // would wake three threads per poll. Aborting this task drops `_running`, which ends the loop.
         let (_running, aborted) = mpsc::channel::<()>();
         let poll = move || {
-            while aborted.recv_timeout(SECRETS_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // The lock prevents a concurrent reload from changing the path.
+            let mut secret_file = Stable::new();
+            let mut other_files = Stable::new();
+            while aborted.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                // The lock prevents a concurrent reload from changing the paths.
                 let _lock = self.source.lock();
-                if let Some(read) = self.read_secrets() {
-                    self.rotation.lock().on_poll(self.covey.mesh(), read);
+                if let Some(read) = self.read_secrets().and_then(|read| secret_file.poll(read)) {
+                    self.rotation.lock().apply(self.covey.mesh(), read);
+                }
+
+                let files = self.config.load_full().credentials.files.read_again();
+                if let Some(files) = other_files.poll(files) {
+                    self.apply_credentials(files);
                 }
             }
         };
-        let _ = spawn_blocking(|| supervise_blocking("secret file", poll)).await;
+        let _ = spawn_blocking(|| supervise_blocking("credential files", poll)).await;
     }
 
     /// Reads the mesh secret file. Returns `None` if the mesh is off.

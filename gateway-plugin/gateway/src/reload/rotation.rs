@@ -1,7 +1,6 @@
 //! Secret rotation: [`Rotation`] passes changes in the mesh secret file to the running mesh.
 //!
-//! A gateway presents one secret to its peers, and accepts additional ones during a rotation. The file is polled
-//! rather than watched, because Kubernetes updates a mounted file by swapping a symlink higher up in its path.
+//! A gateway presents one secret to its peers, and accepts additional ones during a rotation.
 //!
 //! The *hash key*, with which all gateways hash prompt blocks, never changes at run time. A file with another key would
 //! change it at the next restart, which is reported as a problem.
@@ -21,9 +20,6 @@ pub(crate) struct Rotation {
     secrets: Option<Secrets>,
     /// The hash key that the gateway started with.
     hash_key: HashKey,
-    /// The result of the last poll.
-    last_read: Option<Result<SecretFile, String>>,
-    is_last_read_applied: bool,
     /// The current problem and its error message, which may be empty.
     problem: Option<(SecretProblem, String)>,
 }
@@ -36,8 +32,6 @@ impl Rotation {
         Self {
             secrets: net.and_then(|net| Secrets::new(&net.secret, &net.accepted_secrets).ok()),
             hash_key: mesh.hash_key,
-            last_read: None,
-            is_last_read_applied: false,
             problem: None,
         }
     }
@@ -58,19 +52,6 @@ impl Rotation {
         ))
     }
 
-    /// Debounces polling: applies the file contents only after two consecutive polls agree.
-    ///
-    /// A single poll can see a half-written file. Applying that could drop a secret that
-    /// peers still present.
-    pub(super) fn on_poll(&mut self, mesh: &Mesh, read: Result<SecretFile, String>) {
-        if self.last_read.as_ref() != Some(&read) {
-            self.last_read = Some(read);
-            self.is_last_read_applied = false;
-        } else if !self.is_last_read_applied {
-            self.apply(mesh, read);
-        }
-    }
-
     /// Applies the result of reading the file. If it is unusable, the old secrets stay. Logs each new problem once.
     pub(super) fn apply(&mut self, mesh: &Mesh, read: Result<SecretFile, String>) {
         let problem = match &read {
@@ -84,8 +65,6 @@ impl Rotation {
         }
 
         self.problem = problem;
-        self.last_read = Some(read);
-        self.is_last_read_applied = true;
     }
 
     /// Passes valid secrets to the mesh, and returns any problem with them or with the hash key.

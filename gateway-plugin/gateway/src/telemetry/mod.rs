@@ -12,6 +12,7 @@ pub(crate) mod baselines;
 pub(crate) mod counters;
 pub(crate) mod decisions;
 pub(crate) mod log_limit;
+pub(crate) mod logging;
 mod metric_set;
 pub(crate) mod metrics;
 #[cfg(feature = "otel")]

@@ -8,6 +8,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -51,7 +52,7 @@ pub(crate) struct Telemetry {
     pub(crate) recorders: Arc<Recorders>,
     /// Why the latest reload failed, if it did.
     pub(crate) reload_error: Mutex<Option<ConfigError>>,
-    has_access_log: bool,
+    has_access_log: AtomicBool,
     request_ids: RequestIds,
 }
 
@@ -70,9 +71,13 @@ impl Telemetry {
             decisions: Decisions::new(config.decisions),
             recorders: Arc::default(),
             reload_error: Mutex::default(),
-            has_access_log: config.log.access,
+            has_access_log: config.log.access.into(),
             request_ids: RequestIds::new(xxh3_64(seed.as_bytes())),
         }
+    }
+
+    pub(crate) fn set_access_log(&self, is_on: bool) {
+        self.has_access_log.store(is_on, Ordering::Relaxed);
     }
 
     /// Counts a connection on which the client and the gateway did not understand each other as one failed request.
@@ -286,7 +291,11 @@ impl RequestRecord {
         let mut familiarity = Familiarity::Stranger;
         if let Some(mut caller) = self.caller {
             caller.model = summary.details.model_hash;
-            familiarity = results.count_from(&caller, pool, &ended, unix_ms());
+            familiarity = if let Target::UnknownModel(name) = &summary.details.target {
+                results.count_unknown_model(&caller, name, &ended, unix_ms())
+            } else {
+                results.count_from(&caller, pool, &ended, unix_ms())
+            };
         } else if pool.is_some() || matches!(ended.outcome, RequestOutcome::Invalid(_)) {
             results.count(pool, &ended);
         }
@@ -373,7 +382,7 @@ impl Drop for RequestRecord {
         if let Some(sample) = self.sample.get_mut().take() {
             sample.send(&summary);
         }
-        if self.telemetry.has_access_log {
+        if self.telemetry.has_access_log.load(Ordering::Relaxed) {
             self.log(&summary);
         }
     }

@@ -22,6 +22,7 @@ mod redactor;
 mod sse_splitter;
 #[cfg(test)]
 mod tests;
+mod usage_filter;
 
 use covey_crdt::limits::BYTES_PER_TOKEN;
 use serde_json::Value;
@@ -35,6 +36,7 @@ pub use self::meter::TokenCounts;
 use self::meter::TokenMeter;
 pub use self::redactor::Redactor;
 use self::sse_splitter::{SsePart, SseSplitter};
+pub use self::usage_filter::UsageFilter;
 use crate::request::json::has_small_tree;
 use crate::request::{Api, Completion, Request, Work};
 

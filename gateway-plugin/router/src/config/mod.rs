@@ -17,7 +17,7 @@ use covey_mesh::net_config::{NetConfig, StateConfig};
 use covey_prompt::Tokenizer;
 use http::HeaderValue;
 use ipnet::IpNet;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 pub use self::policy::{Policy, RoutingMode, UnknownName};
 pub use self::reuse_settings::ReuseSettings;
@@ -182,7 +182,7 @@ impl Config {
         Ok(())
     }
 
-    /// Resets the settings that need a restart to their values in `running`: `mesh`, `policy`, `connect_timeout` and
+    /// Resets the settings that need a restart to their values in `running`: `mesh`, `policy` and
     /// `tokens.block_tokens`. Returns the name of the first one that differed.
     pub fn keep_fixed(&mut self, running: &Self) -> Option<&'static str> {
         /// Overwrites `new` with `running`, and returns whether they differed.
@@ -195,8 +195,6 @@ impl Config {
         let differences = [
             restore(&mut self.mesh, &running.mesh).then_some("mesh"),
             restore(&mut self.policy, &running.policy).then_some("policy"),
-            restore(&mut self.connect_timeout, &running.connect_timeout)
-                .then_some("connect_timeout"),
             restore(&mut self.tokens.block_tokens, &running.tokens.block_tokens)
                 .then_some("tokens.block_tokens"),
         ];
@@ -253,7 +251,7 @@ pub enum InvalidConfig {
 }
 
 /// The protocol that transfers KV blocks from prefill workers to decode workers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transfer {
     /// The prefill worker responds first. Its response describes the KV blocks.

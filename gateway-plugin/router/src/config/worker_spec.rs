@@ -2,7 +2,7 @@
 
 use covey_crdt::id::{ModelName, WorkerId, ZoneName};
 use http::{HeaderValue, Uri};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use url::{Host, Url};
 
 use crate::engine::KvEventSource;
@@ -135,7 +135,9 @@ impl WorkerSpec {
 }
 
 /// The phases of a request that a worker runs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {

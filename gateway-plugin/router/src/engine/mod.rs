@@ -55,6 +55,9 @@ pub struct EngineKind {
     salted_paths: &'static [&'static str],
     /// The paths on which salt support is [uncertain](SaltSupport::Uncertain).
     maybe_salted_paths: &'static [&'static str],
+    /// The paths on which `stream_options.include_usage` adds a final chunk with the usage, and changes no other chunk's
+    /// usage. llama.cpp needs none, because its `timings` have the counts.
+    pub usage_chunk_paths: &'static [&'static str],
     /// The `owned_by` values in `/v1/models` that identify the engine.
     owners: &'static [&'static str],
     /// JSON pointers to the context length in a `/v1/models` entry.
@@ -120,6 +123,7 @@ impl EngineKind {
         dialect: EngineDialect::Vllm,
         salted_paths: &[],
         maybe_salted_paths: &[],
+        usage_chunk_paths: &[],
         owners: &[],
         context_fields: &["/context_length", "/max_context_length", "/context_window"],
         model_aliases: |_| Vec::new(),

@@ -8,6 +8,8 @@ use super::{Advice, EngineKind};
 /// [Ollama](https://github.com/ollama/ollama/blob/v0.24.0/docs/api/openai-compatibility.mdx).
 pub static OLLAMA: EngineKind = EngineKind {
     name: "Ollama",
+    // For completions, the option also adds a usage of zero to every chunk (middleware/openai.go, Ollama 0.41).
+    usage_chunk_paths: &["/v1/chat/completions"],
     // Ollama's default model namespace. If no model uses it, `/api/version` still identifies the engine.
     owners: &["library"],
     model_aliases: without_default_tag,

@@ -21,6 +21,8 @@ pub static SGLANG: EngineKind = EngineKind {
         "/v1/messages",
         "/generate",
     ],
+    // `should_include_usage` in python/sglang/srt/entrypoints/openai/utils.py, commit 4eb606b2.
+    usage_chunk_paths: &["/v1/chat/completions", "/v1/completions"],
     owners: &["sglang"],
     context_fields: &["/max_model_len"],
     // Older versions have only `/get_server_info`.

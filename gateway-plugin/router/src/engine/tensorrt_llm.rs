@@ -10,6 +10,8 @@ pub static TENSORRT_LLM: EngineKind = EngineKind {
     // reveal the model. All other APIs reject the field, and so does chat before version 1.1. See
     // https://github.com/NVIDIA/TensorRT-LLM/blob/v1.3.0rc4/tensorrt_llm/serve/openai_server.py
     maybe_salted_paths: &["/v1/chat/completions"],
+    // tensorrt_llm/serve/postprocess_handlers.py, TensorRT-LLM 1.3.0rc4.
+    usage_chunk_paths: &["/v1/chat/completions", "/v1/completions"],
     owners: &["tensorrt_llm"],
     metrics: Some(("trtllm_", read_sample)),
     // `/metrics` returns iteration statistics as JSON.

@@ -35,6 +35,8 @@ pub static VLLM: EngineKind = EngineKind {
         "/rerank",
         "/pooling",
     ],
+    // `should_include_usage` in vllm/entrypoints/serve/utils/api_utils.py, vLLM 0.32.
+    usage_chunk_paths: &["/v1/chat/completions", "/v1/completions"],
     owners: &["vllm", "vllm-frontend-rs"],
     context_fields: &["/max_model_len"],
     info_routes: &[InfoRoute {

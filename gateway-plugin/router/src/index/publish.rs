@@ -23,7 +23,7 @@ use super::reuse::ReuseLookup;
 use super::reuse_ages::ReuseAges;
 use super::tables::Tables;
 use crate::config::ReuseSettings;
-use crate::workers::{Fleet, Worker, WorkerNo};
+use crate::workers::{Drain, Fleet, Worker, WorkerNo};
 
 /// How long to wait before publishing again while readers still hold the spare copy.
 pub const PUBLISH_RETRY: Duration = Duration::from_millis(2);
@@ -143,6 +143,11 @@ impl IndexSnapshot {
     pub fn record(&self, worker: &Worker) -> Option<&WorkerView> {
         self.worker(worker.no())
             .or_else(|| self.tombstone(worker.id()))
+    }
+
+    /// Returns the strictest drain that an operator has ordered for a worker that has a record or coverage.
+    pub(crate) fn drain(&self, worker: WorkerNo) -> Option<Drain> {
+        self.0.drain(worker)
     }
 
     /// Returns a removed worker's record. It is looked up by ID, because the worker may no longer have a number.

@@ -33,7 +33,7 @@ use super::runs::{Run, Runs, SpaceId};
 use super::walk::{keep_deepest, walk};
 use crate::bits::Bits;
 use crate::config::ReuseSettings;
-use crate::workers::{Worker, WorkerNo};
+use crate::workers::{Drain, Worker, WorkerNo};
 
 /// One copy of the index. Its vectors are slabs, in which `None` marks a free slot.
 #[derive(Clone, Debug, Default)]
@@ -202,6 +202,11 @@ impl Tables {
     /// Returns a worker's record, unless the worker was removed.
     pub(super) fn view(&self, worker: WorkerNo) -> Option<&WorkerView> {
         self.worker_entry(worker)?.view.as_deref()
+    }
+
+    pub(super) fn drain(&self, worker: WorkerNo) -> Option<Drain> {
+        let entry = self.worker_entry(worker)?;
+        entry.worker.operator_drain(entry.view.as_deref())
     }
 
     /// Returns the total load that the other live gateways put on a worker.

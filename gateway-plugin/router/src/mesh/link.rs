@@ -3,14 +3,16 @@
 //! Its counterpart on the mesh thread is [`MeshHost`](crate::MeshHost). All coverage lives in the replica and its
 //! index, so a gateway without peers is simply a mesh with one replica.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use covey_crdt::change::{FeedView, WorkerView};
 use covey_crdt::hash::BlockHash;
-use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::id::{Incarnation, NameError, WorkerId};
 use covey_crdt::keyspace::Keyspace;
+use covey_crdt::worker::{DISABLED, DRAINED, maintenance_id};
 use covey_mesh::input::{Load, Local};
 use covey_mesh::status::Phase;
 
@@ -162,10 +164,45 @@ impl MeshLink {
         let labels = self.with_record(worker, |record| record.labels.clone());
         let mut labels = labels.unwrap_or_default();
         labels.retain(|label| Drain::from_label(label).is_none());
-        labels.extend(drain.map(Drain::label));
+        labels.extend(drain.map(|drain| drain.label(DRAINED)));
 
         let worker = worker.clone();
         self.submit(Local::Labelled { worker, labels })
+    }
+
+    /// Returns the drains of the disabled workers, by the name that the operator used.
+    #[must_use]
+    pub fn disabled(&self) -> BTreeMap<String, Drain> {
+        self.fleet.disabled()
+    }
+
+    /// Disables the worker `name` on all gateways, or enables it if `drain` is `None`. Returns `false` if the op was
+    /// dropped.
+    ///
+    /// # Errors
+    /// [`NameError`] if the name is too long.
+    pub fn set_maintenance(&self, name: &str, drain: Option<Drain>) -> Result<bool, NameError> {
+        Ok(self.submit(Local::Labelled {
+            worker: maintenance_id(name)?,
+            labels: Vec::from_iter(drain.map(|drain| drain.label(DISABLED))),
+        }))
+    }
+
+    /// Tells the peers this gateway's settings, in a format that the caller defines.
+    pub fn publish_settings(&self, settings: Arc<[u8]>) {
+        self.publish(Topic::Settings, Some(settings));
+    }
+
+    /// Returns what the live peers have passed to [`Self::publish_settings`].
+    #[must_use]
+    pub fn peer_settings(&self) -> Vec<Arc<[u8]>> {
+        let index = self.index_snapshot();
+        let by_peer = index.registers(&Topic::Settings.name());
+        by_peer
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .cloned()
+            .collect()
     }
 
     /// Returns a worker's replicated record, even if the worker has been removed.

@@ -118,7 +118,13 @@ impl Dispatcher {
             .workers()
             .filter(|worker| worker.description().base().is_none())
             .count();
-        if is_new && starting > 0 {
+        let served_it = |worker: &Arc<Worker>| {
+            let models = self.fleet.earlier_models_of(worker);
+            models
+                .zip(name)
+                .is_some_and(|(models, name)| models.contains(name))
+        };
+        if starting > 0 && (is_new || fleet.workers().any(served_it)) {
             return Rejection::NoWorker(BTreeMap::from([(Ineligible::Down, starting)]));
         }
 

@@ -32,6 +32,7 @@ pub struct Holder {
     /// Gateways announce only a few hashes near the end of each prompt. This number can therefore be too low. It
     /// is 0 if only the first half of a long prompt in flight matches.
     pub pending_tokens: u64,
+    pub(super) number: WorkerNo,
 }
 
 impl Holder {
@@ -113,6 +114,7 @@ pub(crate) fn find_holders(scorer: &Scorer, config: &Config, request: &Request) 
                 worker: worker.id().clone(),
                 cached_tokens: prefix.cached,
                 pending_tokens: prefix.announced.saturating_sub(prefix.cached),
+                number,
             });
         }
     }

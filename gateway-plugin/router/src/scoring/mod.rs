@@ -22,6 +22,7 @@ mod score;
 mod scorer;
 mod selection;
 mod sources;
+mod worker_status;
 
 pub(crate) use self::candidates::{Attempt, Candidates, Moment, has_exact_feed};
 pub use self::decision::{
@@ -36,3 +37,5 @@ pub(crate) use self::prefixes::{History, Prefixes};
 pub(crate) use self::score::{Ranking, Scored, Workers, rotated};
 pub(crate) use self::scorer::Scorer;
 pub(crate) use self::selection::{Comparison, Selection, in_grace};
+pub use self::worker_status::WorkerStatus;
+pub(crate) use self::worker_status::find_statuses;

@@ -21,7 +21,7 @@ use crate::config::{Policy, RoutingMode};
 use crate::index::{IndexSnapshot, Step};
 use crate::prediction::CheckState;
 use crate::rejection::Rejection;
-use crate::workers::{Drain, FleetSnapshot, Model, WorkerNo};
+use crate::workers::{FleetSnapshot, Model, WorkerNo};
 
 /// The inputs for comparing workers.
 pub(crate) struct Comparison<'a> {
@@ -484,21 +484,29 @@ pub(crate) fn in_grace(
     deepest: Option<&Step>,
     index: &IndexSnapshot,
 ) -> Option<WorkerNo> {
+    first_in_grace(clock, request, deepest?.iter(), index)
+}
+
+/// Returns the first of the workers that have most of a request's prompt, if they are all in their grace period.
+pub(super) fn first_in_grace(
+    clock: &Clock,
+    request: &Request,
+    deepest: impl Iterator<Item = WorkerNo>,
+    index: &IndexSnapshot,
+) -> Option<WorkerNo> {
     // A new conversation must start elsewhere, even if only this worker has its system prompt.
     if request.prompt.is_first_turn {
         return None;
     }
 
-    let holders = deepest?;
-    let is_in_grace = |no| {
-        let drain = index.worker(no).and_then(Drain::from_record);
-        drain.is_some_and(|drain| drain.is_in_grace(clock))
-    };
-    if holders.iter().all(is_in_grace) {
-        holders.iter().next()
-    } else {
-        None
+    let mut first = None;
+    for worker in deepest {
+        index
+            .drain(worker)
+            .filter(|drain| drain.is_in_grace(clock))?;
+        first.get_or_insert(worker);
     }
+    first
 }
 
 /// Returns the result of the lookup for the selected worker.

@@ -55,6 +55,7 @@ fn the_names_of_topics_do_not_change() {
         (Topic::Description(0xab), "models/ab"),
         (Topic::WebSockets(0xab), "websockets/ab"),
         (Topic::Stalled, "stalled/0"),
+        (Topic::Settings, "settings/0"),
     ] {
         assert_eq!(topic.name(), name);
         assert_eq!(Topic::parse(name), Some(topic));

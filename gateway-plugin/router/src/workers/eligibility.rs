@@ -4,7 +4,6 @@ use covey_crdt::change::WorkerView;
 use covey_prompt::Subset;
 
 use super::breaker::Scope;
-use super::drain::Drain;
 use super::worker::{Worker, WorkerNo};
 use super::zone::ZoneId;
 use crate::bits::Bits;
@@ -71,6 +70,8 @@ pub enum Ineligible {
     OutsideSubset,
     /// An operator has removed the worker from the mesh.
     Removed,
+    /// An operator has disabled the worker.
+    Disabled,
     /// The worker is not ready, or an operator has drained it.
     Drained,
     /// The engine is in sleep mode.
@@ -117,9 +118,13 @@ pub(crate) fn eligibility(
     }
 
     // A drained worker still serves the conversations that depend on it.
-    let is_drained = worker.is_drained() || record.and_then(Drain::from_record).is_some();
+    let is_drained = worker.is_drained() || worker.operator_drain(record).is_some();
     if is_drained && needs.only != Some(no) && needs.in_grace != Some(no) {
-        return Err(Ineligible::Drained);
+        return Err(if worker.is_disabled() {
+            Ineligible::Disabled
+        } else {
+            Ineligible::Drained
+        });
     }
 
     // This applies even in panic mode, because a sleeping engine accepts a request and never answers it.

@@ -18,6 +18,7 @@ mod drain;
 mod eligibility;
 mod health;
 mod learned;
+mod maintenance;
 mod models;
 mod outliers;
 mod pool;
@@ -28,8 +29,8 @@ mod worker;
 mod zone;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
 use covey_crdt::change::FeedView;
@@ -46,6 +47,7 @@ pub use self::eligibility::Ineligible;
 pub(crate) use self::eligibility::{Needs, Tolerance, eligibility};
 pub(crate) use self::health::Transition;
 pub use self::health::{Check, Health};
+use self::maintenance::Maintenance;
 pub(crate) use self::models::WorkerList;
 pub use self::models::{Model, Models};
 pub(crate) use self::outliers::Outliers;
@@ -66,6 +68,10 @@ pub struct Fleet {
     current: ArcSwap<FleetSnapshot>,
     /// All known workers. This lock also serializes updates of `current`.
     by_id: Mutex<Table<WorkerId, Arc<Worker>>>,
+    /// Written only under the lock of `by_id`, so that no new worker misses a change.
+    maintenance: Mutex<Maintenance>,
+    /// The base models that each worker served before this gateway started, by worker ID.
+    pub(crate) earlier_models: OnceLock<BTreeMap<String, BTreeSet<String>>>,
     /// Whether a worker has changed since the pools were built.
     is_outdated: AtomicBool,
     /// The workers that have changed since the pools were built.
@@ -103,10 +109,41 @@ impl Fleet {
         }
 
         let mut fleet = self.copy_without_unused(&mut by_id);
-        let worker = fleet.insert(id);
+        let worker = self.insert(&mut fleet, id);
         by_id.insert(id.clone(), Arc::clone(&worker));
         self.current.store(Arc::new(fleet));
         worker
+    }
+
+    fn insert(&self, fleet: &mut FleetSnapshot, id: &WorkerId) -> Arc<Worker> {
+        let worker = fleet.insert(id);
+        worker.set_maintenance(self.maintenance.lock().drain_of(id));
+        worker
+    }
+
+    /// Disables the workers with this name, or enables them if `drain` is `None`.
+    pub(crate) fn set_maintenance(&self, name: &str, drain: Option<Drain>) {
+        let by_id = self.by_id.lock();
+        let mut maintenance = self.maintenance.lock();
+        maintenance.set(name, drain);
+
+        let workers = by_id.values();
+        for worker in workers.filter(|worker| name.starts_with(worker.id().name())) {
+            worker.set_maintenance(maintenance.drain_of(worker.id()));
+        }
+    }
+
+    /// Returns the models that a worker served before this gateway started, unless its current ones are known.
+    pub(crate) fn earlier_models_of(&self, worker: &Worker) -> Option<&BTreeSet<String>> {
+        if worker.description().base().is_some() {
+            return None;
+        }
+        self.earlier_models.get()?.get(&worker.id().to_string())
+    }
+
+    /// Returns the drains of the disabled workers, by name.
+    pub(crate) fn disabled(&self) -> BTreeMap<String, Drain> {
+        self.maintenance.lock().0.clone()
     }
 
     /// Adds a worker to [`Self::active`]. Must be called after its load has increased.
@@ -135,7 +172,7 @@ impl Fleet {
         for spec in &config.workers {
             let worker = by_id
                 .entry(spec.id.clone())
-                .or_insert_with(|| fleet.insert(&spec.id));
+                .or_insert_with(|| self.insert(&mut fleet, &spec.id));
             worker.configure(spec, fleet.is_listed(worker.no()), config);
             listed.push(worker.no());
         }

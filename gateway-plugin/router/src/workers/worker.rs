@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use covey_crdt::change::WorkerView;
 use covey_crdt::id::{Incarnation, WorkerId, ZoneName};
 use covey_mesh::input::Load;
 use crossbeam::atomic::AtomicCell;
@@ -17,6 +18,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::breaker::{Breaker, Scope};
 use super::description::Description;
+use super::drain::Drain;
 use super::health::Health;
 use super::learned::Learned;
 use super::zone::ZoneId;
@@ -55,6 +57,10 @@ pub struct Worker {
     is_drained: AtomicBool,
     zone: AtomicCell<ZoneId>,
     is_remote: AtomicBool,
+    /// The drain of a disabled worker.
+    maintenance: Mutex<Option<Drain>>,
+    /// Whether `maintenance` is set, because every decision reads that.
+    is_disabled: AtomicBool,
     /// The round-trip time to the worker's zone, which counts only while the worker is remote.
     round_trip_us: AtomicU64,
     description: ArcSwap<Description>,
@@ -144,6 +150,8 @@ impl Worker {
             is_drained: AtomicBool::new(false),
             zone: AtomicCell::default(),
             is_remote: AtomicBool::new(false),
+            maintenance: Mutex::default(),
+            is_disabled: AtomicBool::new(false),
             round_trip_us: AtomicU64::new(micros(DEFAULT_ROUND_TRIP)),
             id,
             no,
@@ -196,9 +204,29 @@ impl Worker {
         self.role.load()
     }
 
-    /// Returns whether the settings drain the worker. An operator's [`Drain`](super::Drain) is separate from this.
+    /// Returns whether the settings drain the worker. An operator's [`Drain`] is separate from this.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether an operator has disabled the worker.
+    #[must_use]
+    pub fn is_disabled(&self) -> bool {
+        self.is_disabled.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_maintenance(&self, drain: Option<Drain>) {
+        *self.maintenance.lock() = drain;
+        self.is_disabled.store(drain.is_some(), Ordering::Relaxed);
+    }
+
+    /// Returns the strictest drain that an operator has ordered, by disabling the worker or in its replicated `record`.
+    pub(crate) fn operator_drain(&self, record: Option<&WorkerView>) -> Option<Drain> {
+        let drain = record.and_then(Drain::from_record);
+        if !self.is_disabled() {
+            return drain;
+        }
+        drain.into_iter().chain(*self.maintenance.lock()).min()
     }
 
     /// Returns the worker's configured zone.

@@ -207,9 +207,14 @@ impl Registry {
         let State { configured, added } = &*self.state.lock();
         let specs = added.values().map(|entry| &entry.spec);
         specs
-            .filter(|spec| is_wanted(configured, spec) && !is_allowed(configured, spec))
+            .filter(|spec| is_refused(configured, spec))
             .cloned()
             .collect()
+    }
+
+    /// Returns whether an added worker would be unused, because it lies outside the allowed networks.
+    pub(super) fn refuses(&self, spec: &WorkerSpec) -> bool {
+        is_refused(&self.state.lock().configured, spec)
     }
 
     /// Keeps the added workers in sync with the mesh, until the task is aborted.
@@ -245,8 +250,7 @@ impl Registry {
 
             let entry = state.added.get(&record.worker);
             if let Some(Addition { spec, .. }) = entry
-                && is_wanted(&state.configured, spec)
-                && !is_allowed(&state.configured, spec)
+                && is_refused(&state.configured, spec)
             {
                 warn!(worker = %record.worker, "a worker that was added on another gateway is not used: {NOT_ALLOWED}");
             }
@@ -380,6 +384,10 @@ pub(super) fn check_url(spec: &WorkerSpec) -> Result<(), StartError> {
 /// worker has the same ID or URL and so takes precedence. Neither case is a fault.
 fn is_wanted(config: &Config, spec: &WorkerSpec) -> bool {
     is_zone_listed(config, spec) && !conflicts(&config.workers, spec)
+}
+
+fn is_refused(config: &Config, spec: &WorkerSpec) -> bool {
+    is_wanted(config, spec) && !is_allowed(config, spec)
 }
 
 /// Returns whether the configuration lets this gateway send requests to the worker's zone. A worker without a zone is

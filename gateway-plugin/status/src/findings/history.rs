@@ -274,7 +274,7 @@ pub(crate) fn crash_loops(history: &EngineHistory) -> Vec<Finding> {
                 duration(loops[0].interval_ms)
             ),
             "Each restart breaks the worker's running streams and empties its cache.",
-            "Read the log of the engine's previous run, and look for out-of-memory errors and failed liveness probes. `covey workers drain` takes the worker out of rotation.",
+            "Read the log of the engine's previous run, and look for out-of-memory errors and failed liveness probes. `covey workers disable` keeps the worker out until you enable it.",
         );
 
         let mut finding = Finding::new(IncidentKind::CrashLoop, pool, list(&ids), text);

@@ -1,22 +1,36 @@
 //! Detects configuration drift: settings that should be the same on every gateway, but are not.
 //!
+//! The few settings that concern the whole mesh are part of each gateway's summary. All others come from its
+//! [`SettingsReport`], and are compared between gateways of the same zone and role.
+//!
 //! Gateways also report their version and their mesh secrets as if these were settings. A gateway *presents* one secret
 //! to authenticate itself, and may *accept* several from its peers during a rotation.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Finding, OUT_OF_SYNC_EFFECT, Reporter, Text};
 use crate::changes::{KEYS_SETTING, NO_KEYS};
 use crate::incident_kind::IncidentKind;
+use crate::settings_report::SettingsReport;
 use crate::text::{list, plural};
 
 /// The setting name under which a gateway reports its Covey version and wire versions.
 pub const VERSION_SETTING: &str = "version";
 /// The setting name under which a gateway reports its secrets: space-separated fingerprints, the presented one first.
 pub const SECRETS_SETTING: &str = "secrets";
-/// The setting name under which a gateway summarizes its worker list. Only gateways in the same zone must agree on it.
+/// The setting name under which a gateway summarizes its worker list.
 pub const WORKERS_SETTING: &str = "workers";
+
+/// The settings on which gateways must agree even across zones.
+const MESH_WIDE: [&str; 5] = [
+    "block_bytes",
+    "tokenizer",
+    KEYS_SETTING,
+    SECRETS_SETTING,
+    VERSION_SETTING,
+];
 
 /// Maximum number of distinct values that a finding quotes.
 const VALUES_MAX: usize = 3;
@@ -24,19 +38,74 @@ const VALUES_MAX: usize = 3;
 /// Maps each value of a setting to the names of the gateways that use it.
 type GatewaysByValue<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
-/// Returns a finding for each setting on which gateways disagree. A gateway that omits a setting is not compared.
-pub(crate) fn findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
+/// The differences between the gateways' [`SettingsReport`]s.
+#[derive(Debug, Default)]
+pub(crate) struct SettingsComparison {
+    /// The encoded reports, which rarely change.
+    reports: Vec<Arc<[u8]>>,
+    findings: Vec<(String, Finding)>,
+}
+
+impl SettingsComparison {
+    /// Compares the reports, unless they are the same as last time.
+    pub(crate) fn update(&mut self, encoded: Vec<Arc<[u8]>>) {
+        if encoded == self.reports {
+            return;
+        }
+        let mut reports: Vec<_> = encoded
+            .iter()
+            .filter_map(|bytes| SettingsReport::decode(bytes))
+            .collect();
+        reports.sort_by(|one, other| one.gateway.cmp(&other.gateway));
+        self.reports = encoded;
+
+        let mut settings: BTreeMap<_, GatewaysByValue<'_>> = BTreeMap::new();
+        for report in &reports {
+            for (setting, value) in &report.values {
+                let group = (setting.as_str(), report.zone.as_deref(), &report.role);
+                let values = settings.entry(group).or_default();
+                values.entry(value).or_default().push(&report.gateway);
+            }
+        }
+
+        self.findings.clear();
+        for ((setting, zone, _), values) in settings {
+            if values.len() > 1 {
+                let table = setting.split('.').next().unwrap_or(setting);
+                let finding = describe_drift(setting, zone, values);
+                self.findings.push((subject(table, zone), finding));
+            }
+        }
+    }
+
+    /// Returns a finding for each setting on which gateways disagree. A gateway that omits a setting is not compared.
+    pub(crate) fn findings(&self, reporters: &[Reporter<'_>]) -> Vec<Finding> {
+        let mut findings = summary_findings(reporters);
+
+        // If the lists of workers or keys differ, so does every setting of their entries.
+        for (table, finding) in &self.findings {
+            let is_explained = |known: &Finding| {
+                let is_about_keys =
+                    known.subject == KEYS_SETTING && table.starts_with(KEYS_SETTING);
+                is_about_keys || known.subject == *table || known.subject == finding.subject
+            };
+            if !findings.iter().any(is_explained) {
+                findings.push(finding.clone());
+            }
+        }
+        findings
+    }
+}
+
+/// Compares the settings in the gateways' summaries.
+fn summary_findings(reporters: &[Reporter<'_>]) -> Vec<Finding> {
     // The key is a setting, and the zone within which it is compared.
     let mut settings: BTreeMap<(&str, Option<&str>), GatewaysByValue<'_>> = BTreeMap::new();
     for reporter in reporters {
         for (setting, value) in &reporter.stats.settings {
-            let may_differ_by_zone = setting == WORKERS_SETTING;
-            let zone = if may_differ_by_zone {
-                reporter.zone
-            } else {
-                None
-            };
-
+            let zone = reporter
+                .zone
+                .filter(|_| !MESH_WIDE.contains(&setting.as_str()));
             let values = settings.entry((setting, zone)).or_default();
             values.entry(value).or_default().push(reporter.name);
         }
@@ -120,13 +189,19 @@ fn describe_drift(setting: &str, zone: Option<&str>, values: GatewaysByValue<'_>
             "Set the same `{setting}` on all gateways{scope}, and reload or restart the changed ones."
         ),
     );
-    let subject = format!("{setting}{scope}");
     Finding::new(
         IncidentKind::SettingsDiffer,
-        &subject,
+        &subject(setting, zone),
         list(&outliers),
         text,
     )
+}
+
+fn subject(setting: &str, zone: Option<&str>) -> String {
+    match zone {
+        Some(zone) => format!("{setting} in zone {zone}"),
+        None => setting.to_owned(),
+    }
 }
 
 /// Explains what happens to requests while gateways disagree on a setting.
@@ -144,7 +219,8 @@ fn effect_of_drift(setting: &str, values: &GatewaysByValue<'_>) -> &'static str 
         KEYS_SETTING => {
             "Clients may get status 401 or different rate limits, depending on which gateway they reach."
         }
-        _ => OUT_OF_SYNC_EFFECT,
+        "tokenizer" | "policy" | "routing_mode" => OUT_OF_SYNC_EFFECT,
+        _ => "The same request can be treated differently, depending on which gateway it reaches.",
     }
 }
 

@@ -382,6 +382,6 @@ fn advice(error: &str, ejected: &[String]) -> String {
     let workers = list(ejected);
     let subject_and_verb = plural(ejected.len(), "this worker has", "these workers have");
     format!(
-        "Look for errors in the logs of {workers}: {subject_and_verb} failed several requests. `covey workers drain` stops further attempts."
+        "Look for errors in the logs of {workers}: {subject_and_verb} failed several requests. `covey workers disable` stops further attempts."
     )
 }

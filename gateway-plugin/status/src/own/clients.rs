@@ -97,24 +97,49 @@ impl ServedClients {
         tenant: Option<&str>,
         now_ms: u64,
     ) -> Option<(Familiarity, &LastServed)> {
-        let lookup = |hash: u64| {
-            let served = self.served.peek(&hash)?;
-            (now_ms.saturating_sub(served.at_ms) < SERVED_RETENTION_MS).then_some(served)
-        };
-        let former_tenant = || self.tenants_by_key.peek(&caller.key?).copied();
-        let tenant = tenant.map(tenant_hash).or_else(former_tenant);
-        let clients = || tenant.into_iter().chain([caller.source]);
-
-        if let Some(served) =
-            clients().find_map(|client| lookup(caller.request_hash(client, caller.model)))
-        {
+        if let Some(served) = self.find_same(caller, tenant, now_ms) {
             return Some((Familiarity::KnownClient, served));
         }
         // A scanner has no valid key, so a tenant's failures need no further proof.
-        if let Some(served) = tenant.and_then(lookup) {
+        if let Some(served) = self
+            .tenant_of(caller, tenant)
+            .and_then(|tenant| self.lookup(tenant, now_ms))
+        {
             return Some((Familiarity::KnownClient, served));
         }
-        Some((Familiarity::KnownSource, lookup(caller.source)?))
+        Some((
+            Familiarity::KnownSource,
+            self.lookup(caller.source, now_ms)?,
+        ))
+    }
+
+    /// Returns whether the client was recently served on the same path and model.
+    pub(super) fn has_served_same(
+        &self,
+        caller: &Caller,
+        tenant: Option<&str>,
+        now_ms: u64,
+    ) -> bool {
+        self.find_same(caller, tenant, now_ms).is_some()
+    }
+
+    fn find_same(&self, caller: &Caller, tenant: Option<&str>, now_ms: u64) -> Option<&LastServed> {
+        let mut clients = self
+            .tenant_of(caller, tenant)
+            .into_iter()
+            .chain([caller.source]);
+        clients.find_map(|client| self.lookup(caller.request_hash(client, caller.model), now_ms))
+    }
+
+    /// Returns the hash of a request's tenant, or of the tenant that its key used to belong to.
+    fn tenant_of(&self, caller: &Caller, tenant: Option<&str>) -> Option<u64> {
+        let former_tenant = || self.tenants_by_key.peek(&caller.key?).copied();
+        tenant.map(tenant_hash).or_else(former_tenant)
+    }
+
+    fn lookup(&self, hash: u64, now_ms: u64) -> Option<&LastServed> {
+        let served = self.served.peek(&hash)?;
+        (now_ms.saturating_sub(served.at_ms) < SERVED_RETENTION_MS).then_some(served)
     }
 
     /// Returns up to `count` entries for a peer that has just started, most recent first.

@@ -8,6 +8,7 @@ mod ended;
 mod problems;
 mod results;
 mod settings;
+mod unknown_models;
 mod worker_list;
 mod workers;
 

@@ -20,6 +20,7 @@ use smol_str::{SmolStr, ToSmolStr as _};
 
 use super::clients::{Caller, Familiarity, LastServed, ServedClients};
 use super::ended::{FinishedRequest, RequestOutcome};
+use super::unknown_models::UnknownModels;
 use super::worker_list::ListSender;
 use crate::results::SUBJECTS_MAX;
 use crate::results::counts::{Counts, QueueView, Row, Subject};
@@ -45,6 +46,7 @@ pub struct LocalResults {
     /// Whether the next batch must report a reload.
     has_reloaded: bool,
     list_sender: ListSender,
+    unknown_models: UnknownModels,
     /// The page of the worker list that the next batch must carry.
     pub(crate) list_page: Option<ListPage>,
     /// The clients that were recently served.
@@ -102,6 +104,36 @@ impl LocalResults {
             ..*ended
         };
         self.count_for(Some(pool.unwrap_or(served.pool)), &attributed);
+        familiarity
+    }
+
+    /// Like [`Self::count_from`], for a request whose `model` no worker serves.
+    ///
+    /// If the client used to be served under that name, the request counts toward the pool that served it. Otherwise, it
+    /// counts under the name itself, and never toward another model that the client happens to use.
+    pub fn count_unknown_model(
+        &mut self,
+        caller: &Caller,
+        model: &str,
+        ended: &FinishedRequest<'_>,
+        now_ms: u64,
+    ) -> Familiarity {
+        if self.clients.has_served_same(caller, ended.tenant, now_ms) {
+            return self.count_from(caller, None, ended, now_ms);
+        }
+
+        let known = self.clients.find(caller, ended.tenant, now_ms);
+        let familiarity = known.map_or(Familiarity::Stranger, |(familiarity, _)| familiarity);
+        let attributed = FinishedRequest {
+            familiarity,
+            ..*ended
+        };
+
+        // A scanner's names are of no interest, unless the gateway is at fault.
+        let counts = ended.counts();
+        let matters = familiarity != Familiarity::Stranger || counts.broken + counts.shed > 0;
+        let name = matters.then(|| self.unknown_models.name(model, now_ms));
+        self.count_for(name, &attributed);
         familiarity
     }
 

@@ -1,5 +1,5 @@
-//! Summarizes the router settings that should be the same on every gateway, so that peers can detect configuration
-//! drift. Each value is a short text that completes the sentence "gw-2 has …".
+//! Summarizes the router settings that gateways of every release compare. New settings do not belong here, because a
+//! [`SettingsReport`](crate::SettingsReport) has all others. Each value completes the sentence "gw-2 has …".
 
 use std::fmt::Display;
 

@@ -1,6 +1,6 @@
 //! Detects problems with the local router's workers and pools. A *pool* is the set of workers that serve one model.
 //!
-//! A worker that is starting, drained, not ready, removed or asleep is in a normal state, and is never reported.
+//! A worker that is starting, drained, disabled, not ready, removed or asleep is in a normal state, and is never reported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,6 +53,10 @@ impl WorkerProblems {
             problems.extend(primary.failures(&model));
             problems
                 .extend(failed_self_check(pool, &model).or_else(|| primary.mispredictions(&model)));
+        }
+
+        if needs_workers {
+            problems.extend(missing_models(router));
         }
 
         // A worker that has never responded could belong to any pool, so it implies an outage only if none is usable.
@@ -153,6 +157,33 @@ impl WorkerProblems {
         }
         group
     }
+}
+
+/// Returns a problem for each model that was served before the gateway started, and whose workers have all stayed down.
+fn missing_models(router: &Router) -> Vec<Problem> {
+    let fleet = router.fleet_snapshot();
+    let mut workers_by_model: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for worker in fleet.workers() {
+        if let Some(models) = router.earlier_models(worker)
+            && router.eligibility(worker) == Err(Ineligible::Down)
+        {
+            for model in models {
+                workers_by_model
+                    .entry(model)
+                    .or_default()
+                    .push(worker.id().to_string());
+            }
+        }
+    }
+
+    workers_by_model.retain(|model, _| {
+        let current = fleet.models().find(Some(model));
+        current.is_none_or(|current| current.workers().is_empty())
+    });
+    let outages = workers_by_model.into_iter();
+    outages
+        .map(|(model, workers)| problem(IncidentKind::NoWorker, model, &workers, ""))
+        .collect()
 }
 
 /// The health of a group of workers. The lists hold worker IDs.

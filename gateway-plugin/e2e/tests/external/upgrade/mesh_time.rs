@@ -72,7 +72,8 @@ async fn meet(warm: (&Release, usize), late: (&Release, usize), offset_s: i64) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newcomers_of_one_release_cost_a_warm_side_of_the_other_nothing() {
-    let (last, current) = (Release::last(), Release::current());
+    let last = Release::last();
+    let current = Release::current();
     for offset_s in [-60, 7_200] {
         assert_eq!(meet((&last, 1), (&current, 3), offset_s).await, [10, 10]);
         assert_eq!(meet((&current, 2), (&last, 1), offset_s).await, [10, 10]);
@@ -81,7 +82,8 @@ async fn newcomers_of_one_release_cost_a_warm_side_of_the_other_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_of_the_last_release_imposes_its_time_but_loses_no_stored_response() {
-    let (last, current) = (Release::last(), Release::current());
+    let last = Release::last();
+    let current = Release::current();
     let [_, responses] = meet((&current, 1), (&last, 3), -60).await;
     assert_eq!(responses, 10);
 }

@@ -3,6 +3,7 @@
 //! `make check-upgrade` builds the release in `.ci/last-release`, and passes its binary in `COVEY_LAST_RELEASE`.
 
 mod fleet;
+mod maintenance;
 mod mesh_time;
 mod traffic;
 mod trial;

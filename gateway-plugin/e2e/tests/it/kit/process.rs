@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 use super::api::Api;
 use super::gateway::settings;
-use super::wait::until;
+use super::wait::{until, until_read};
 
 /// Returns the path of the `covey` binary, in a directory that also contains `covey-sim` and `covey-live`. Set
 /// `COVEY_BINARY` to test another build.
@@ -209,6 +209,14 @@ impl Process {
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
+    /// Writes `settings` to the configuration file, reloads it, and returns the reply.
+    pub(crate) async fn reload_with(&self, settings: &Settings) -> String {
+        settings.write(&self.child.path("")).unwrap();
+        let (status, text) = super::client::text_of(self.admin_post("/reload")).await;
+        assert_eq!(status, 200, "{text}");
+        text
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
         self.child.signal(signal);
     }
@@ -245,6 +253,36 @@ pub(crate) async fn until_converged(gateways: &[&Process]) {
             .all(|gateway| has_converged(gateway, gateways.len() - 1))
     })
     .await;
+}
+
+/// Runs a `covey workers` command, asserts that it succeeds, and returns its output.
+pub(crate) fn workers_command(gateway: &Process, args: &[&str]) -> String {
+    let mut command = covey(&["workers", "--timeout=90s", "--admin", &gateway.admin]);
+    let (code, out, err) = output_of(command.args(args));
+    assert_eq!(code, Some(0), "{out}{err}");
+    out
+}
+
+/// Waits until a gateway lists a worker in this state, such as `up` or `drained`.
+pub(crate) async fn until_worker_is(gateway: &Process, id: &str, state: &str) {
+    let has_row = |table: &String| {
+        table
+            .lines()
+            .any(|row| row.split_whitespace().take(2).eq([id, state]))
+    };
+    until_read(
+        &format!("{id} is {state}"),
+        async || workers_command(gateway, &["list"]),
+        has_row,
+    )
+    .await;
+}
+
+/// Replaces a file in one step, as a kubelet does.
+pub(crate) fn replace_file(path: &std::path::Path, text: &str) {
+    let new = path.with_extension("new");
+    covey_testbed::launch::write_private(&new, text).unwrap();
+    std::fs::rename(new, path).unwrap();
 }
 
 /// Runs `covey status` against an admin address.

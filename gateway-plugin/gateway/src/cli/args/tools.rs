@@ -228,17 +228,15 @@ pub enum WorkersCommand {
     },
     /// Stop routing new requests to a worker. In-flight requests finish, and the gateways remember what it has cached.
     /// The drain lasts until you run `add` or the engine restarts.
-    Drain {
-        /// ID of the worker to drain.
+    Drain(DrainArgs),
+    /// Like `drain`, but the worker stays out until you run `enable`, even if its engine or the gateways restart.
+    /// Gateways of release 0.1.0 ignore this state, but cannot erase it.
+    Disable(DrainArgs),
+    /// Return a disabled worker to service.
+    Enable {
+        /// ID of the worker to enable.
         #[arg(value_name = "ID")]
         worker: String,
-        /// How long the worker keeps serving conversations that it already has cached (seconds, or with a unit: ms, s,
-        /// m, h).
-        #[arg(long, default_value = "0s", value_parser = parse_duration_or_zero, value_name = "TIME")]
-        grace: Duration,
-        /// Wait until the grace period is over and the worker is idle, so that it is safe to stop.
-        #[arg(long)]
-        wait: bool,
     },
     /// Discard what all gateways know about a worker's cache, and apply its current cache size. Use this after raising
     /// `engines.capacity_tokens`, or after a cache reset that the gateways missed. A drained worker stays drained.
@@ -254,4 +252,19 @@ pub enum WorkersCommand {
         #[arg(value_name = "ID")]
         worker: String,
     },
+}
+
+/// Arguments of `covey workers drain` and `covey workers disable`.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// ID of the worker.
+    #[arg(value_name = "ID")]
+    pub worker: String,
+    /// How long the worker keeps serving conversations that it already has cached (seconds, or with a unit: ms, s,
+    /// m, h).
+    #[arg(long, default_value = "0s", value_parser = parse_duration_or_zero, value_name = "TIME")]
+    pub grace: Duration,
+    /// Wait until the grace period is over and the worker is idle, so that it is safe to stop.
+    #[arg(long)]
+    pub wait: bool,
 }

@@ -40,6 +40,8 @@ pub(crate) struct Scrape {
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) budgets: Arc<Budgets>,
     pub(crate) keys: Vec<Arc<KeyUsage>>,
+    /// The number of changed settings that take effect only after a restart.
+    pub(crate) needs_restart: usize,
     pub(crate) status: Arc<Status>,
     pub(crate) snapshot: Option<Arc<MeshSnapshot>>,
 }
@@ -60,6 +62,11 @@ fn write_serving(page: &mut Page<'_>, scrape: &Scrape) -> fmt::Result {
         "covey_gateway_last_reload_successful",
         "0 if the latest reload of the settings failed, and otherwise 1",
         page::flag(scrape.telemetry.reload_error.lock().is_none()),
+    )?;
+    page.gauge(
+        "covey_gateway_settings_awaiting_restart",
+        "Changed settings that take effect only after a restart",
+        scrape.needs_restart as f64,
     )?;
     gateway::workers(page, &scrape.covey)?;
 

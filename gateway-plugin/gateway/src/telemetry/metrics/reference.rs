@@ -77,6 +77,7 @@ async fn scrape(state_dir: &Path) -> String {
     let gate = ClientGate::new(&config, Arc::clone(&covey), Arc::default());
 
     to_prometheus_text(&text(Scrape {
+        needs_restart: 0,
         telemetry: Arc::new(telemetry),
         lifecycle: Arc::new(Lifecycle::new(Arc::clone(&covey), Arc::new(gate))),
         budgets: Arc::new(Budgets::new(&config)),

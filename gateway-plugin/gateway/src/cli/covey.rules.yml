@@ -1,0 +1,1 @@
+../../../ops/covey.rules.yml

@@ -1,0 +1,353 @@
+//! [`Credentials`]: the keys, tokens and certificates in the files that the settings name.
+//!
+//! A running gateway reads these files again and again. Each credential that cannot be used keeps its previous value, so a
+//! damaged file affects no other one. A key that has been removed from its file is revoked, whatever else is wrong.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::http::HeaderValue;
+use covey_status::small_file::{self, CREDENTIAL_MIB_MAX};
+use rustls::ServerConfig;
+
+use super::error::ConfigError;
+use super::secrets::Secret;
+use super::settings::Settings;
+use super::tls;
+
+/// Minimum length of keys and tokens, in bytes.
+const BYTES_MIN: usize = 16;
+
+/// The contents of all credential files at one moment, or why a file could not be read.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct CredentialFiles(BTreeMap<PathBuf, Result<String, String>>);
+
+impl CredentialFiles {
+    pub(super) fn read(settings: &Settings) -> Self {
+        let tls = settings.tls.iter();
+        let paths = (settings.keys.iter().map(|key| &key.file))
+            .chain(&settings.admin.token_file)
+            .chain(worker_key_files(settings).map(|(_, path)| path))
+            .chain(tls.flat_map(|tls| [&tls.cert_file, &tls.key_file]))
+            .chain(&settings.kubeconfig);
+
+        let mut files = BTreeMap::new();
+        for path in paths {
+            files.entry(path.clone()).or_insert_with(|| read_file(path));
+        }
+        Self(files)
+    }
+
+    /// Reads the same files again. A pipe, such as `/dev/stdin`, keeps the content that it had.
+    pub(crate) fn read_again(&self) -> Self {
+        let mut files = BTreeMap::new();
+        for (path, previous) in &self.0 {
+            let is_pipe = path
+                .metadata()
+                .is_ok_and(|file| !file.is_file() && !file.is_dir());
+            let content = if is_pipe {
+                previous.clone()
+            } else {
+                read_file(path)
+            };
+            files.insert(path.clone(), content);
+        }
+        Self(files)
+    }
+
+    fn text(&self, setting: &str, path: &Path) -> Result<&str, ConfigError> {
+        let content = self.0[path].as_deref();
+        content.map_err(|error| ConfigError::new(setting, format!("cannot read {path:?}: {error}")))
+    }
+}
+
+/// The credentials in use.
+#[derive(Clone, Default)]
+pub(crate) struct Credentials {
+    /// The files as they were last applied.
+    pub(crate) files: CredentialFiles,
+    /// The valid keys of each tenant, by name. A tenant has none once all have been revoked.
+    pub(super) tenant_keys: BTreeMap<String, Vec<Secret>>,
+    pub(super) admin_tokens: Vec<Secret>,
+    /// The `Authorization` header for each file with a worker's key.
+    pub(super) worker_keys: BTreeMap<PathBuf, HeaderValue>,
+    pub(super) tls: Option<Arc<ServerConfig>>,
+    /// The text of the kubeconfig file, which service discovery reads for itself.
+    pub(crate) kubeconfig: Option<String>,
+}
+
+impl Credentials {
+    /// Reads all credentials, and fails if any cannot be used.
+    pub(super) fn load(settings: &Settings) -> Result<Self, ConfigError> {
+        let mut credentials = Self::default();
+        let errors = credentials.update(settings, CredentialFiles::read(settings));
+        errors.into_iter().next().map_or(Ok(credentials), Err)
+    }
+
+    /// Applies what is usable in `files`, and returns what is not.
+    pub(super) fn update(
+        &mut self,
+        settings: &Settings,
+        files: CredentialFiles,
+    ) -> Vec<ConfigError> {
+        let mut errors = self.update_tenant_keys(settings, &files);
+
+        if let Some(path) = &settings.admin.token_file {
+            match revoke_and_list(&mut self.admin_tokens, &files, "admin.token_file", path) {
+                Ok(tokens) => self.admin_tokens = tokens,
+                Err(error) => errors.push(error),
+            }
+        }
+
+        let worker_keys: BTreeMap<_, _> = worker_key_files(settings)
+            .map(|(setting, path)| (path, setting))
+            .collect();
+        for (path, setting) in worker_keys {
+            match authorization(&files, setting, path) {
+                Ok(header) => _ = self.worker_keys.insert(path.clone(), header),
+                Err(error) => errors.push(error),
+            }
+        }
+
+        errors.extend(self.update_tls(settings, &files).err());
+        errors.extend(self.update_kubeconfig(settings, &files).err());
+        self.files = files;
+        errors
+    }
+
+    fn update_tenant_keys(
+        &mut self,
+        settings: &Settings,
+        files: &CredentialFiles,
+    ) -> Vec<ConfigError> {
+        // All revocations come first, so that a key can move from one tenant to another.
+        let mut listed = Vec::new();
+        let mut owners = HashMap::new();
+        for key in &settings.keys {
+            let current = self.tenant_keys.entry(key.name.clone()).or_default();
+            listed.push(revoke_and_list(current, files, "keys", &key.file));
+            owners.extend(current.iter().map(|secret| (secret.clone(), &key.name)));
+        }
+
+        let mut errors = Vec::new();
+        for (key, listed) in settings.keys.iter().zip(listed) {
+            let secrets = match listed {
+                Ok(secrets) => secrets,
+                Err(error) => {
+                    errors.push(error);
+                    continue;
+                }
+            };
+
+            let mut known_owners = secrets.iter().filter_map(|secret| owners.get(secret));
+            if let Some(other) = known_owners.find(|owner| ***owner != key.name) {
+                let problem = format!(
+                    "{:?}: the file contains the same key as {other:?}",
+                    key.name
+                );
+                errors.push(ConfigError::new("keys", problem));
+                continue;
+            }
+            owners.extend(secrets.iter().map(|secret| (secret.clone(), &key.name)));
+            self.tenant_keys.insert(key.name.clone(), secrets);
+        }
+        errors
+    }
+
+    /// Replaces the certificate and its private key, which are only used if they belong together.
+    fn update_tls(
+        &mut self,
+        settings: &Settings,
+        files: &CredentialFiles,
+    ) -> Result<(), ConfigError> {
+        if let Some(paths) = &settings.tls {
+            let chain = files.text("tls.cert_file", &paths.cert_file)?;
+            let key = files.text("tls.key_file", &paths.key_file)?;
+            self.tls = Some(tls::certificate(paths, chain, key)?);
+        }
+        Ok(())
+    }
+
+    /// Notes a new kubeconfig file. Until there has been a usable one, service discovery reports the errors.
+    fn update_kubeconfig(
+        &mut self,
+        settings: &Settings,
+        files: &CredentialFiles,
+    ) -> Result<(), ConfigError> {
+        let Some(path) = &settings.kubeconfig else {
+            return Ok(());
+        };
+
+        let text = files.text("kubeconfig", path);
+        match text.and_then(|text| check_kubeconfig(text, path)) {
+            Ok(text) => self.kubeconfig = Some(text.to_owned()),
+            Err(error) if self.kubeconfig.is_some() => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Credentials")
+    }
+}
+
+fn read_file(path: &Path) -> Result<String, String> {
+    small_file::read(path, CREDENTIAL_MIB_MAX).map_err(|error| error.to_string())
+}
+
+/// Returns the files with the workers' keys, each with the setting that names it.
+fn worker_key_files(settings: &Settings) -> impl Iterator<Item = (&'static str, &PathBuf)> {
+    let shared = settings.engines.api_key_file.iter();
+    let own = settings
+        .workers
+        .iter()
+        .flat_map(|worker| &worker.api_key_file);
+    (shared.map(|path| ("engines.api_key_file", path)))
+        .chain(own.map(|path| ("workers.api_key_file", path)))
+}
+
+/// Returns the lines of a key file, without blank lines and comments. A key can begin with `#`, but has no space.
+pub(crate) fn key_lines(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines().map(str::trim);
+    lines.filter(|line| !line.is_empty() && *line != "#" && !line.starts_with("# "))
+}
+
+fn is_key(line: &str) -> bool {
+    line.len() >= BYTES_MIN && line.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// Returns the keys in a file that has one per line, and removes those that it no longer has from `current`.
+///
+/// A file that is unreadable, or has lines but not a single key, revokes nothing. It is damaged rather than edited.
+fn revoke_and_list(
+    current: &mut Vec<Secret>,
+    files: &CredentialFiles,
+    setting: &str,
+    path: &Path,
+) -> Result<Vec<Secret>, ConfigError> {
+    let (keys, others): (Vec<_>, Vec<_>) =
+        key_lines(files.text(setting, path)?).partition(|line| is_key(line));
+    let secrets: Vec<_> = keys.into_iter().map(Secret::new).collect();
+    if !secrets.is_empty() || others.is_empty() {
+        let listed: std::collections::HashSet<_> = secrets.iter().collect();
+        current.retain(|secret| listed.contains(secret));
+    }
+
+    if secrets.is_empty() || !others.is_empty() {
+        return Err(invalid_key(setting, path, "one key per line, each"));
+    }
+    Ok(secrets)
+}
+
+/// Returns the `Authorization` header for workers.
+fn authorization(
+    files: &CredentialFiles,
+    setting: &str,
+    path: &Path,
+) -> Result<HeaderValue, ConfigError> {
+    let lines: Vec<_> = key_lines(files.text(setting, path)?).collect();
+    let key = match lines[..] {
+        [key] if is_key(key) => key,
+        _ => return Err(invalid_key(setting, path, "one line")),
+    };
+
+    let mut header = HeaderValue::try_from(format!("Bearer {key}"))
+        .expect("the key should contain only printable ASCII characters");
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+fn invalid_key(setting: &str, path: &Path, form: &str) -> ConfigError {
+    let problem = format!(
+        "{path:?} must contain {form} of at least {BYTES_MIN} letters, digits or symbols: openssl rand -hex 24"
+    );
+    ConfigError::new(setting, problem)
+}
+
+/// Checks the syntax of a kubeconfig file. The parser's message is left out, because it can quote a token.
+fn check_kubeconfig<'a>(text: &'a str, path: &Path) -> Result<&'a str, ConfigError> {
+    #[cfg(feature = "kubernetes")]
+    let is_valid =
+        kube::config::Kubeconfig::from_yaml(text).is_ok_and(|file| !file.clusters.is_empty());
+    #[cfg(not(feature = "kubernetes"))]
+    let is_valid = true;
+
+    if !is_valid {
+        return Err(ConfigError::new(
+            "kubeconfig",
+            format!("{path:?} is not a kubeconfig file with a cluster"),
+        ));
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: &str = "old-0123456789abcdef";
+    const NEW: &str = "new-0123456789abcdef";
+    const OTHER: &str = "other-0123456789abcdef";
+
+    /// Starts with `OLD` for tenant a and `OTHER` for b. Returns a's valid keys after an update, and the number of errors.
+    fn after(a: Result<&str, &str>, b: &str) -> (Vec<&'static str>, usize) {
+        let settings =
+            Settings::parse("keys = [{ name = 'a', file = 'a' }, { name = 'b', file = 'b' }]")
+                .expect("valid");
+        let files = |a: Result<&str, &str>, b: &str| {
+            let a = a.map(str::to_owned).map_err(str::to_owned);
+            CredentialFiles([("a".into(), a), ("b".into(), Ok(b.to_owned()))].into())
+        };
+        let mut credentials = Credentials::default();
+        assert_eq!(credentials.update(&settings, files(Ok(OLD), OTHER)), []);
+
+        let errors = credentials.update(&settings, files(a, b));
+        let is_valid = |key: &&str| credentials.tenant_keys["a"].contains(&Secret::new(key));
+        (
+            [OLD, NEW, OTHER].into_iter().filter(is_valid).collect(),
+            errors.len(),
+        )
+    }
+
+    #[test]
+    fn a_damaged_file_keeps_its_keys() {
+        assert_eq!(after(Err("gone"), OTHER), (vec![OLD], 1));
+        assert_eq!(after(Ok("short"), OTHER), (vec![OLD], 1));
+        assert_eq!(
+            after(Ok(&format!("{OLD}\n{NEW}\nshort")), OTHER),
+            (vec![OLD], 1)
+        );
+        assert_eq!(after(Ok(&format!("{OLD}\n{OTHER}")), OTHER), (vec![OLD], 1));
+    }
+
+    #[test]
+    fn a_removed_key_is_revoked_whatever_else_is_wrong() {
+        assert_eq!(after(Ok(""), OTHER), (vec![], 1));
+        assert_eq!(after(Ok(&format!("{NEW}\nshort")), OTHER), (vec![], 1));
+        assert_eq!(after(Ok(OTHER), OTHER), (vec![], 1));
+        assert_eq!(after(Ok(NEW), "short"), (vec![NEW], 1));
+        assert_eq!(
+            after(Ok(&format!("# {OLD}\r\n{NEW}\r\n\r\n")), OTHER),
+            (vec![NEW], 0)
+        );
+    }
+
+    #[test]
+    fn a_file_that_can_be_read_only_once_keeps_its_content() {
+        let files = CredentialFiles([("/dev/null".into(), Ok(OLD.to_owned()))].into());
+        assert!(files.read_again() == files);
+    }
+
+    #[test]
+    fn keys_can_overlap_and_move_between_tenants() {
+        assert_eq!(
+            after(Ok(&format!("{NEW}\n{OLD}\n")), OTHER),
+            (vec![OLD, NEW], 0)
+        );
+        assert_eq!(after(Ok(OTHER), OLD), (vec![OTHER], 0));
+    }
+}
