@@ -56,6 +56,20 @@ impl CredentialFiles {
         Self(files)
     }
 
+    /// Returns these files, with an error for each that is only the start of its content in `complete`. The others are added
+    /// to `complete`. Without this check, an interrupted copy could turn the first half of a key into a valid key.
+    fn without_truncated(mut self, complete: &mut BTreeMap<PathBuf, String>) -> Self {
+        for (path, content) in &mut self.0 {
+            let Ok(text) = content else { continue };
+            if complete.get(path).is_some_and(|old| is_cut_off(old, text)) {
+                *content = Err("it is cut off in the middle of a line".to_owned());
+            } else {
+                complete.insert(path.clone(), text.clone());
+            }
+        }
+        self
+    }
+
     fn text(&self, setting: &str, path: &Path) -> Result<&str, ConfigError> {
         let content = self.0[path].as_deref();
         content.map_err(|error| ConfigError::new(setting, format!("cannot read {path:?}: {error}")))
@@ -67,6 +81,8 @@ impl CredentialFiles {
 pub(crate) struct Credentials {
     /// The files as they were last applied.
     pub(crate) files: CredentialFiles,
+    /// The latest content of each file that was not truncated.
+    complete_files: BTreeMap<PathBuf, String>,
     /// The valid keys of each tenant, by name. A tenant has none once all have been revoked.
     pub(super) tenant_keys: BTreeMap<String, Vec<Secret>>,
     pub(super) admin_tokens: Vec<Secret>,
@@ -91,6 +107,8 @@ impl Credentials {
         settings: &Settings,
         files: CredentialFiles,
     ) -> Vec<ConfigError> {
+        self.files = files.clone();
+        let files = files.without_truncated(&mut self.complete_files);
         let mut errors = self.update_tenant_keys(settings, &files);
 
         if let Some(path) = &settings.admin.token_file {
@@ -112,7 +130,6 @@ impl Credentials {
 
         errors.extend(self.update_tls(settings, &files).err());
         errors.extend(self.update_kubeconfig(settings, &files).err());
-        self.files = files;
         errors
     }
 
@@ -197,6 +214,13 @@ impl std::fmt::Debug for Credentials {
 
 fn read_file(path: &Path) -> Result<String, String> {
     small_file::read(path, CREDENTIAL_MIB_MAX).map_err(|error| error.to_string())
+}
+
+/// Returns whether `new` is the start of `old`, and ends within a word.
+fn is_cut_off(old: &str, new: &str) -> bool {
+    let is_in_word = |character: char| !character.is_whitespace();
+    old.strip_prefix(new)
+        .is_some_and(|rest| new.ends_with(is_in_word) && rest.starts_with(is_in_word))
 }
 
 /// Returns the files with the workers' keys, each with the setting that names it.
@@ -317,6 +341,7 @@ mod tests {
     fn a_damaged_file_keeps_its_keys() {
         assert_eq!(after(Err("gone"), OTHER), (vec![OLD], 1));
         assert_eq!(after(Ok("short"), OTHER), (vec![OLD], 1));
+        assert_eq!(after(Ok(&OLD[..BYTES_MIN]), OTHER), (vec![OLD], 1));
         assert_eq!(
             after(Ok(&format!("{OLD}\n{NEW}\nshort")), OTHER),
             (vec![OLD], 1)
