@@ -3,7 +3,7 @@
 #   scrape_configs:
 #     - job_name: covey                                           # the name must start with `covey`
 #       scrape_interval: 10s
-#       static_configs: [{targets: ["gw-a:9080", "gw-b:9080"]}]   # --admin-listen of each gateway; names must be in admin.hosts
+#       static_configs: [{targets: ["gw-a:9180", "gw-b:9180"]}]   # `metrics_listen` of each gateway
 #   rule_files: [covey.rules.yml]
 #
 # Each root cause fires one alert per job, so no alert has an `instance` label. One cause can show up as several kinds of
@@ -614,7 +614,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no gateway responds to Prometheus"
           description: "If the gateways have stopped, every request fails."
-          action: "Start the gateways again. If they are running, check the network between Prometheus and their admin ports."
+          action: "Start the gateways again. If they are running, check the network between Prometheus and the gateways."
           runbook: "gateway-plugin/docs/runbook.md#coveyallgatewaysdown"
 
   # Problems that only appear over several minutes, or when comparing targets. Conditions are evaluated per gateway before they

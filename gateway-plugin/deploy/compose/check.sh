@@ -90,6 +90,11 @@ start_mesh
 [[ $(in_gateway gateway --check /etc/covey/covey.toml 2>&1) != *state_dir* ]] || fail "--check warns about state_dir"
 echo "ok: the commands in compose.yaml start a mesh"
 
+address=$(podman --url "$DOCKER_HOST" inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' \
+  "$(docker-compose ps --quiet | head -n 1)")
+until_output 'covey_gateway_requests_in_flight' curl --silent "http://$address:9180/metrics"
+echo "ok: the metrics port can be scraped in the project's network"
+
 until_output '10.0.0.10:8000 +up' in_gateway workers list
 in_gateway workers drain http://10.0.0.10:8000 --token-file /etc/covey/admin.token > /dev/null
 in_gateway workers add extra=http://10.0.0.12:8000 --token-file /etc/covey/admin.token > /dev/null

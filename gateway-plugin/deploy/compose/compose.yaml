@@ -6,6 +6,7 @@
 #
 # Other services in this project can then use http://covey:8080/v1. `docker compose ps` shows the ports on the host, and
 # `docker compose exec covey covey status` shows the mesh. To resize the mesh, add `--scale covey=5` to `up`.
+# A Prometheus in this project can use config/covey.prometheus.yml, which scrapes all gateways and loads the alert rules.
 #
 # Draining or adding a worker needs an admin token. Create one before `up`, and pass `--token-file /etc/covey/admin.token`
 # to `covey workers`:

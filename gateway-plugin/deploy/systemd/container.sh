@@ -28,7 +28,7 @@ eventually request '"max_tokens": 1'
 first=$(pid)
 [[ $(stat -c %u "/proc/$first") != 0 ]]
 grep -q '^Seccomp:.2' "/proc/$first/status"
-prints 'process_resident_memory_bytes [1-9]' curl --silent http://127.0.0.1:9080/metrics
+prints 'process_resident_memory_bytes [1-9]' curl --silent http://10.0.0.1:9180/metrics
 echo "ok: the commands of the page start a gateway without privileges"
 
 echo 'nonsense = 1' >> /etc/covey/covey.toml
@@ -45,7 +45,7 @@ for step in accept present revoke; do covey rotate-secret "$step" > /dev/null; d
 install -m 640 -g covey-config mesh.secret /etc/covey/new
 mv /etc/covey/new /etc/covey/mesh.secret
 covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7081 \
-  --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 > /dev/null 2>&1 &
+  --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 --metrics-listen 127.0.0.1:9181 > /dev/null 2>&1 &
 eventually prints '2 gateways agree' covey status
 [[ $(pid) = "$first" ]]
 kill -INT $! && wait $!

@@ -30,6 +30,7 @@ fn script(request: &Recorded) -> Vec<Step> {
 async fn stream(dialect: Dialect, key_settings: &str, options: Value) -> (Value, bool) {
     let worker = FakeWorker::start(script).await;
     worker.state().dialect = dialect;
+    worker.state().names = vec![MODEL];
     let key = secret();
     replace_file(&key.path, KEY);
     let keys = format!(

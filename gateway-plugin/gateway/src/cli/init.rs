@@ -278,7 +278,7 @@ fn multi_host_instructions(start: &str, seeds: &[Seed]) -> Instructions {
     let port = seeds[0].port();
     let mut commands = vec![start.to_owned()];
     let mut text = format!(
-        "Copy both files to each host, preserving permissions (scp -p). Then run this on every host:\n  {start}\n"
+        "Copy covey.toml and mesh.secret to each host, preserving permissions (scp -p). Then run this on every host:\n  {start}\n"
     );
 
     for seed in seeds.iter().filter(|seed| seed.port() != port) {
