@@ -29,7 +29,7 @@ impl SecretProblem {
             ),
             Self::Credential => Text::new(
                 format!("A credential file cannot be used: {error}"),
-                "The gateway keeps the previous value, except for keys that were removed from the file. It would fail to restart.",
+                "The previous keys are still valid, unless the file is empty or lists other keys instead. The gateway would fail to reload or restart.",
                 "Fix the file. The gateway reloads it automatically.",
             ),
             Self::KeyFileChanged => Text::new(

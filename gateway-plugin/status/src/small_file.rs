@@ -14,6 +14,22 @@ pub const CREDENTIAL_MIB_MAX: u64 = 4;
 /// # Errors
 /// Fails if the file is unreadable or too large, and with [`io::ErrorKind::InvalidData`] if it is not UTF-8.
 pub fn read(path: &Path, mib_max: u64) -> io::Result<String> {
+    String::from_utf8(read_bytes(path, mib_max)?).map_err(|_| not_utf8())
+}
+
+/// Reads a file like [`read`], but replaces single bytes that are not UTF-8, such as Latin-1 letters in a comment.
+///
+/// # Errors
+/// Fails if the file is unreadable or too large, or if it contains NUL bytes, as UTF-16 does.
+pub fn read_lossy(path: &Path, mib_max: u64) -> io::Result<String> {
+    let bytes = read_bytes(path, mib_max)?;
+    if bytes.contains(&0) {
+        return Err(not_utf8());
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn read_bytes(path: &Path, mib_max: u64) -> io::Result<Vec<u8>> {
     let bytes_max = mib_max << 20;
     let mut bytes = Vec::new();
     File::open(path)?
@@ -26,10 +42,10 @@ pub fn read(path: &Path, mib_max: u64) -> io::Result<String> {
     }
 
     let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    String::from_utf8(text.to_vec()).map_err(|_| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the file is not UTF-8 text; save it as UTF-8",
-        )
-    })
+    Ok(text.to_vec())
+}
+
+fn not_utf8() -> io::Error {
+    let problem = "the file is not UTF-8 text; save it as UTF-8";
+    io::Error::new(io::ErrorKind::InvalidData, problem)
 }

@@ -125,16 +125,17 @@ fn invalid_arguments_and_failed_writes_leave_nothing() {
 }
 
 #[test]
-fn on_several_hosts_only_the_mesh_port_is_exposed() {
+fn on_several_hosts_only_the_mesh_and_metrics_ports_are_exposed() {
     let dir = tempdir().unwrap();
     let text = printed(
         dir.path(),
         "covey init --json --worker w=http://a:1 --seed 10.0.0.1:7080,fd00::1,b",
     );
     let commands = ["covey gateway --config covey.toml"];
+    let files = [FILES, ["covey.prometheus.yml", "covey.rules.yml"]].concat();
     assert_eq!(
         serde_json::from_str::<Value>(&text).unwrap(),
-        json!({"files": FILES, "workers": ["w=http://a:1"], "commands": commands})
+        json!({"files": files, "workers": ["w=http://a:1"], "commands": commands})
     );
     printed(dir.path(), &commands[0].replace("--config", "--check"));
     let settings = covey_gateway::config::Settings::read(&dir.path().join(FILES[0])).unwrap();
@@ -144,6 +145,7 @@ fn on_several_hosts_only_the_mesh_port_is_exposed() {
         ["10.0.0.1:7080", "[fd00::1]:7080", "b:7080"]
     );
     assert_eq!(settings.mesh.listen.unwrap().to_string(), "[::]:7080");
+    assert_eq!(settings.metrics_listen.unwrap().to_string(), "[::]:9180");
 }
 
 #[test]

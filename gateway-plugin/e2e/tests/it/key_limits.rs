@@ -110,8 +110,13 @@ async fn reported_tokens_count_at_all_gateways_and_after_a_restart() {
     };
     until_refused(&gateways[0]).await;
     gateways.remove(1).signal(Signal::KILL);
-    std::fs::write(keys.dir.path().join("1"), secret_text(9)).unwrap();
-    let restarted = Process::start(&worker, &[&mesh.add_member("gw1"), &keys.setting]).await;
+    // The running gateway would reread a shared file.
+    let (shared, own) = (keys.dir.path().join("1"), keys.dir.path().join("own"));
+    std::fs::write(&own, secret_text(9)).unwrap();
+    let setting = keys
+        .setting
+        .replace(shared.to_str().unwrap(), own.to_str().unwrap());
+    let restarted = Process::start(&worker, &[&mesh.add_member("gw1"), &setting]).await;
     until_refused(&restarted).await;
     until("the replaced key is named", || {
         has_incident(&restarted, IncidentKind::SettingsDiffer)

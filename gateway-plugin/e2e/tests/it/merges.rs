@@ -151,14 +151,14 @@ async fn a_side_that_steps_back_keeps_its_commands_and_responses_and_reports_its
     // The third gateway stays alone until another one knows both sides.
     let clock = WallClock::ahead_by(HOUR_S);
     let member = mesh.add_member("ahead");
-    let ahead = clock
-        .start(&workers, member.split("mesh.seeds").next().unwrap())
-        .await;
+    let alone = member.split("mesh.seeds").next().unwrap();
+    let ahead = clock.start(&workers, &format!("{alone}\n{LOOPBACK}")).await;
     let sessions = Sessions::start(&ahead, "a", 10).await;
     command(&ahead, &["drain", "w0"]);
 
     let bridge = mesh.add_member("bridge");
-    let bridge = Process::at(&urls(&workers), &[&bridge, &Mesh::seeds(&mesh.addresses())]).await;
+    let seeds = Mesh::seeds(&mesh.addresses());
+    let bridge = Process::at(&urls(&workers), &[&bridge, &seeds, LOOPBACK]).await;
     until_converged(&[&older[0], &older[1], &ahead, &bridge]).await;
 
     for gateway in [&older[0], &ahead] {

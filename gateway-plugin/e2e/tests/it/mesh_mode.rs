@@ -193,7 +193,7 @@ fn the_file_in_the_working_directory_is_used_only_without_another_file_or_a_work
     );
 
     run_in(dir.path(), &["init"]);
-    fs::write(dir.path().join("other.toml"), "").unwrap();
+    fs::write(dir.path().join("other.toml"), "# The defaults.").unwrap();
     for command in ["gateway", "picker"] {
         for (flags, start, mesh_mode) in [
             ("--check", "using ./covey.toml\ncovey.toml is valid", "on"),
@@ -281,13 +281,14 @@ fn a_variable_or_flag_overrides_the_state_directory_from_init() {
     let blocker = dir.path().join("state");
     fs::write(&blocker, "").unwrap();
 
-    let warns = |command: &mut Command| {
+    let fails = |command: &mut Command| {
         let (code, _, error) = output_of(command.current_dir(dir.path()));
-        assert_eq!(code, Some(0), "{error}");
-        error.contains("cannot write to state_dir")
+        let is_refused = error.contains("cannot write to state_dir");
+        assert_eq!(code, Some(if is_refused { 2 } else { 0 }), "{error}");
+        is_refused
     };
     let check = || covey(&["gateway", "--check"]);
-    assert!(warns(&mut check()));
-    assert!(!warns(check().env("COVEY_STATE_DIR", dir.path())));
-    assert!(!warns(check().arg("--state-dir").arg(dir.path())));
+    assert!(fails(&mut check()));
+    assert!(!fails(check().env("COVEY_STATE_DIR", dir.path())));
+    assert!(!fails(check().arg("--state-dir").arg(dir.path())));
 }

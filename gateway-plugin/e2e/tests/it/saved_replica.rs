@@ -152,15 +152,15 @@ fn a_state_dir_that_cannot_be_created_stops_the_start() {
 }
 
 #[test]
-fn a_check_warns_of_an_unwritable_state_dir_and_creates_nothing() {
+fn a_check_fails_with_an_unwritable_state_dir_and_creates_nothing() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("covey.toml"), "").unwrap();
     for (state, is_unwritable) in [("new/state", false), ("/dev/null/state", true)] {
         let mut command = covey(&["gateway", "--check=covey.toml", "--state-dir", state]);
         command.arg("--worker=http://127.0.0.1:1");
         let (code, _, err) = output_of(command.current_dir(dir.path()));
-        let warns = err.contains("warning: cannot write to state_dir");
-        assert_eq!((code, warns), (Some(0), is_unwritable), "{err}");
+        assert_eq!(code, Some(if is_unwritable { 2 } else { 0 }), "{err}");
+        assert_eq!(err.contains("cannot write to state_dir"), is_unwritable);
     }
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 }

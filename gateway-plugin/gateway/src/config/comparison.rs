@@ -81,6 +81,9 @@ fn describe(key: &str, value: &Value) -> String {
         Value::Null => return "it unset".to_owned(),
         _ if is_path(key) => return "it set".to_owned(),
         Value::Bool(_) | Value::Number(_) => return value.to_string(),
+        Value::String(name) if key.ends_with("_header") => {
+            return format!("the value {}", short_hash(&name.to_lowercase()));
+        }
         Value::String(text) => return format!("the value {}", short_hash(text)),
         Value::Array(items) => items.iter().map(Value::to_string).collect(),
         Value::Object(table) => table.iter().map(|entry| json!(entry).to_string()).collect(),
@@ -89,7 +92,8 @@ fn describe(key: &str, value: &Value) -> String {
         return "none".to_owned();
     }
 
-    entries.sort_unstable();
+    // The first of the `models` is the default, so it keeps its place.
+    entries[usize::from(key == "models")..].sort_unstable();
     let noun = plural(entries.len(), "entry", "entries");
     format!(
         "{} {noun} ({})",
@@ -131,6 +135,7 @@ mod tests {
                 "engines.allowed_networks = ['10.0.0.0/8']",
                 "engines.allowed_networks",
             ),
+            ("models = ['a', 'b']", "models = ['b', 'a']", "models"),
             ("", "limits.queue_timeout = '1s'", "limits.queue_timeout"),
             ("", "tls = { cert_file = 'c', key_file = 'k' }", "tls"),
             ("", "admin.token_file = 't'", "admin.token_file"),

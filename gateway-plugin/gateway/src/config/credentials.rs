@@ -213,7 +213,7 @@ impl std::fmt::Debug for Credentials {
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
-    small_file::read(path, CREDENTIAL_MIB_MAX).map_err(|error| error.to_string())
+    small_file::read_lossy(path, CREDENTIAL_MIB_MAX).map_err(|error| error.to_string())
 }
 
 /// Returns whether `new` is the start of `old`, and ends within a word.
@@ -234,10 +234,18 @@ fn worker_key_files(settings: &Settings) -> impl Iterator<Item = (&'static str, 
         .chain(own.map(|path| ("workers.api_key_file", path)))
 }
 
-/// Returns the lines of a key file, without blank lines and comments. A key can begin with `#`, but has no space.
+/// Returns the lines of a key file, without blank lines and comments. A comment begins with `#`, at the start of a line or
+/// after whitespace.
 pub(crate) fn key_lines(text: &str) -> impl Iterator<Item = &str> {
-    let lines = text.lines().map(str::trim);
-    lines.filter(|line| !line.is_empty() && *line != "#" && !line.starts_with("# "))
+    let lines = text.lines().map(|line| without_comment(line).trim());
+    lines.filter(|line| !line.is_empty())
+}
+
+fn without_comment(line: &str) -> &str {
+    let before_each_hash = line.match_indices('#').map(|(at, _)| &line[..at]);
+    let mut candidates = before_each_hash
+        .filter(|before| before.is_empty() || before.ends_with(char::is_whitespace));
+    candidates.next().unwrap_or(line)
 }
 
 fn is_key(line: &str) -> bool {
@@ -287,7 +295,7 @@ fn authorization(
 
 fn invalid_key(setting: &str, path: &Path, form: &str) -> ConfigError {
     let problem = format!(
-        "{path:?} must contain {form} of at least {BYTES_MIN} letters, digits or symbols: openssl rand -hex 24"
+        "{path:?} must contain {form} of at least {BYTES_MIN} letters, digits or symbols, not starting with #: openssl rand -hex 24"
     );
     ConfigError::new(setting, problem)
 }
@@ -359,6 +367,21 @@ mod tests {
             after(Ok(&format!("# {OLD}\r\n{NEW}\r\n\r\n")), OTHER),
             (vec![NEW], 0)
         );
+    }
+
+    #[test]
+    fn no_comment_is_a_key() {
+        let text = format!("####################\n#{OLD}\n#old key\n{NEW}\t# new\n  a#b");
+        assert_eq!(Vec::from_iter(key_lines(&text)), [NEW, "a#b"]);
+        assert_eq!(after(Ok(&format!("#{OLD}")), OTHER), (vec![], 1));
+    }
+
+    #[test]
+    fn a_comment_in_another_encoding_is_no_damage() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, [b"# M\xfcller\n", NEW.as_bytes()].concat()).expect("written");
+        let text = read_file(file.path()).expect("readable");
+        assert_eq!(after(Ok(&text), OTHER), (vec![NEW], 0));
     }
 
     #[test]

@@ -114,7 +114,9 @@ impl ApiKey {
         } else if let Some(previous) = previous.filter(overlaps) {
             previous.salt_key.clone()
         } else {
-            secrets.first().cloned().unwrap_or_default()
+            // A key can move to another tenant, which must not inherit its salt.
+            let Secret(first) = secrets.first().cloned().unwrap_or_default();
+            Secret::new([&first, self.name.as_bytes()].concat())
         };
         self.secrets = secrets.to_vec();
     }
