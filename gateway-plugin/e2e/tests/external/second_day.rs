@@ -27,6 +27,15 @@ struct Traffic {
 }
 
 impl Traffic {
+    fn new() -> Arc<Self> {
+        Arc::new(Self {
+            generation: Mutex::new("old"),
+            served: AtomicUsize::new(0),
+            failures: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+        })
+    }
+
     async fn run(self: Arc<Self>, http: reqwest::Client, url: String, tenant: &str) {
         for number in (0..).take_while(|_| !self.is_stopping.load(Ordering::Relaxed)) {
             let key = key(tenant, *self.generation.lock());
@@ -116,6 +125,47 @@ async fn rotate_mesh_secret(gateways: &[Process], mesh: &Mesh) {
     }
 }
 
+/// Rotates the credentials in `dir`. Keys and tokens overlap, and the certificate arrives before its private key.
+async fn rotate_files(
+    gateways: &[Process],
+    dir: &Path,
+    traffic: &Traffic,
+    new_tls: &rcgen::CertifiedKey<rcgen::KeyPair>,
+) {
+    let file = |name: &str| dir.join(name);
+    for owner in TENANTS.into_iter().chain(["admin"]) {
+        replace_everywhere(
+            gateways,
+            &file(owner),
+            &format!("{}\n{}\n", key(owner, "new"), key(owner, "old")),
+        )
+        .await;
+    }
+    *traffic.generation.lock() = "new";
+    traffic.advance().await;
+    for owner in TENANTS.into_iter().chain(["admin", "worker"]) {
+        replace_everywhere(gateways, &file(owner), &key(owner, "new")).await;
+    }
+    replace_everywhere(gateways, &file("cert"), &new_tls.cert.pem()).await;
+    traffic.advance().await;
+    replace_everywhere(gateways, &file("tls"), &new_tls.signing_key.serialize_pem()).await;
+}
+
+async fn disable_and_restart(
+    gateway: &Process,
+    worker: &FakeWorker,
+    token: &Path,
+    traffic: &Traffic,
+) {
+    let token_file = format!("--token-file={}", token.display());
+    workers_command(gateway, &["disable", "w0", "--wait", &token_file]);
+    let accepted = worker.state().accepted;
+    worker.state().start_time = "1.9e9";
+    until_probed(worker, "/metrics", 4).await;
+    traffic.advance().await;
+    assert_eq!(worker.state().accepted, accepted);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_and_no_gateway_restarts() {
     let dir = tempfile::tempdir().unwrap();
@@ -163,12 +213,7 @@ async fn no_request_fails_and_no_gateway_restarts() {
         std::net::TcpStream::connect(front).is_ok()
     })
     .await;
-    let traffic = Arc::new(Traffic {
-        generation: Mutex::new("old"),
-        served: AtomicUsize::new(0),
-        failures: Mutex::default(),
-        is_stopping: AtomicBool::new(false),
-    });
+    let traffic = Traffic::new();
     let mut clients = JoinSet::new();
     let http = https_client(&[&old_tls.cert, &new_tls.cert]);
     let url = format!("https://localhost:{}{CHAT}", front.port());
@@ -177,28 +222,7 @@ async fn no_request_fails_and_no_gateway_restarts() {
     }
     traffic.advance().await;
 
-    // Keys and tokens overlap, and the certificate arrives before its private key.
-    for owner in TENANTS.into_iter().chain(["admin"]) {
-        replace_everywhere(
-            &gateways,
-            &file(owner),
-            &format!("{}\n{}\n", key(owner, "new"), key(owner, "old")),
-        )
-        .await;
-    }
-    *traffic.generation.lock() = "new";
-    traffic.advance().await;
-    for owner in TENANTS.into_iter().chain(["admin", "worker"]) {
-        replace_everywhere(&gateways, &file(owner), &key(owner, "new")).await;
-    }
-    replace_everywhere(&gateways, &file("cert"), &new_tls.cert.pem()).await;
-    traffic.advance().await;
-    replace_everywhere(
-        &gateways,
-        &file("tls"),
-        &new_tls.signing_key.serialize_pem(),
-    )
-    .await;
+    rotate_files(&gateways, dir.path(), &traffic, &new_tls).await;
     rotate_mesh_secret(&gateways, &mesh).await;
 
     let revoked = https_client(&[&new_tls.cert])
@@ -225,13 +249,7 @@ async fn no_request_fails_and_no_gateway_restarts() {
         assert_eq!(reply, (200, r#"{"needs_restart":[]}"#.to_owned()));
     }
 
-    let token_file = format!("--token-file={}", file("admin").display());
-    workers_command(&gateways[0], &["disable", "w0", "--wait", &token_file]);
-    let accepted = workers[0].state().accepted;
-    workers[0].state().start_time = "1.9e9";
-    until_probed(&workers[0], "/metrics", 4).await;
-    traffic.advance().await;
-    assert_eq!(workers[0].state().accepted, accepted);
+    disable_and_restart(&gateways[0], &workers[0], &file("admin"), &traffic).await;
 
     traffic.is_stopping.store(true, Ordering::Relaxed);
     clients.join_all().await;
@@ -252,7 +270,7 @@ async fn no_request_fails_and_no_gateway_restarts() {
                 && gateway.metric("covey_gateway_requests_total").await > 0.0
         );
     }
-    println!(
+    eprintln!(
         "{} requests, none failed",
         traffic.served.load(Ordering::Relaxed)
     );
