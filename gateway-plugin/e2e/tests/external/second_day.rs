@@ -111,11 +111,7 @@ async fn replace_everywhere(gateways: &[Process], path: &Path, text: &str) {
 async fn rotate_mesh_secret(gateways: &[Process], mesh: &Mesh) {
     for step in ["accept", "present", "revoke"] {
         let before = report(&gateways[0]).1.rollout.secrets;
-        let (code, out, err) = output_of(
-            covey(&["rotate-secret", step])
-                .arg("--file")
-                .arg(mesh.secret_file()),
-        );
+        let (code, out, err) = output_of(covey(&["rotate-secret", step]).arg(mesh.secret_file()));
         assert_eq!(code, Some(0), "{out}{err}");
         let secrets = async || report(&gateways[0]).1.rollout.secrets;
         until_read(step, secrets, |now| {
@@ -267,7 +263,7 @@ async fn no_request_fails_and_no_gateway_restarts() {
         gateway.child.check().unwrap();
         assert!(
             gateway.child.log().contains("DEBUG")
-                && gateway.metric("covey_gateway_requests_total").await > 0.0
+                && gateway.metric("covey_gateway_tenant_requests_total").await > 0.0
         );
     }
     eprintln!(

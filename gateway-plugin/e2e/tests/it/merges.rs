@@ -152,7 +152,7 @@ async fn a_side_that_steps_back_keeps_its_commands_and_responses_and_reports_its
     let clock = WallClock::ahead_by(HOUR_S);
     let member = mesh.add_member("ahead");
     let alone = member.split("mesh.seeds").next().unwrap();
-    let ahead = clock.start(&workers, &format!("{alone}\n{LOOPBACK}")).await;
+    let ahead = clock.start(&workers, &format!("{LOOPBACK}\n{alone}")).await;
     let sessions = Sessions::start(&ahead, "a", 10).await;
     command(&ahead, &["drain", "w0"]);
 
