@@ -105,6 +105,8 @@ fn the_example_file_contains_every_key_with_its_default() {
     for key in all
         .split([' ', '{', '('])
         .filter_map(|word| word.strip_suffix(':'))
+        // This field describes the file, and is not a setting.
+        .filter(|key| *key != "is_blank")
     {
         let contains = |line: &str| {
             line.starts_with(&format!("{key} = ")) || line.contains(&format!("{key}]"))
