@@ -2,7 +2,7 @@
 //!
 //! A worker's own record ends with its engine, and disappears with a gap in service discovery. Its maintenance state
 //! therefore has a record of its own, under an ID that no worker can have. No gateway lists or probes that ID. Gateways of
-//! release 0.1.0 replicate and save such a record like that of any unlisted worker, and none of their commands matches it.
+//! release 0.1.0 replicate and save such a record like that of any unlisted worker, and removing it enables no worker.
 
 use crate::id::{NameError, WorkerId};
 
