@@ -6,8 +6,8 @@
 //! are limited in number (I9), and expire after a while unless a seed still lists the gateway.
 //!
 //! The last gateways of another zone are also kept if they went silent without a goodbye. A zone that is cut off often
-//! drops out of DNS as well, so neither DNS nor time shows that it was removed on purpose. Zones are only learned
-//! first-hand, so that an operator can make the mesh forget a zone with a rolling restart.
+//! drops out of DNS as well, so neither DNS nor time shows that it was removed on purpose, but removing its seed does.
+//! Zones are only learned first-hand, so that a rolling restart forgets a zone that no seed has ever listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -120,11 +120,17 @@ impl Directory {
             }
         }
 
+        let mut abandoned_zones = BTreeSet::new();
         for (name, entry) in &mut self.entries {
             // A gateway that is still running after the removal of its seed is followed by its address instead.
             let removed_at = (entry.seed_record).and_then(|known| seeds.removed.get(&known.seed));
             if removed_at.is_some_and(|at| entry.seen_at_ms <= signed_ms(*at + SILENT_AFTER)) {
-                entry.has_left |= entry.age(now) > SILENT_AFTER;
+                if entry.age(now) > SILENT_AFTER {
+                    if self.zones.has_vanished_with(entry) {
+                        abandoned_zones.insert(entry.remote_zone.clone());
+                    }
+                    entry.has_left = true;
+                }
                 continue;
             }
 
@@ -138,6 +144,14 @@ impl Directory {
             let owner = (entry.seed_record).and_then(|record| seeds.owners.get(&record.address));
             entry.has_left |=
                 entry.age(now) > SILENT_AFTER && owner.is_some_and(|owner| owner != name);
+        }
+
+        // An operator who removes a lost zone's seed also gives up on its gateways that no seed lists.
+        for (name, entry) in &mut self.entries {
+            let is_listed = (entry.seed_record).is_some_and(|known| seeds.lists(name, known));
+            entry.has_left |= abandoned_zones.contains(&entry.remote_zone)
+                && entry.age(now) > SILENT_AFTER
+                && !is_listed;
         }
         self.seeds = seeds;
     }
@@ -317,6 +331,40 @@ fn is_active(members: &Members, replica_id: ReplicaId) -> bool {
 mod tests {
     use super::*;
     use crate::reports::status::PeerStatus;
+
+    #[test]
+    fn removing_the_seed_of_a_lost_zone_retires_all_its_gateways_and_no_others() {
+        let seed = SeedRecord {
+            seed: SeedId(1),
+            address: 1,
+        };
+        let mut directory = Directory::default();
+        for (name, zone, seed_record) in [
+            ("eu-seed", "eu", Some(seed)),
+            ("eu-other", "eu", None),
+            ("us-other", "us", None),
+        ] {
+            let entry = KnownGateway {
+                replica_id: None,
+                seen_at_ms: 0,
+                has_left: false,
+                seed_record,
+                remote_zone: Some(ZoneName::new(zone).unwrap()),
+            };
+            directory.insert(GatewayName::new(name).unwrap(), entry);
+        }
+
+        let now = MonoTime::from_ms(60_000);
+        let seeds = SeedView {
+            removed: [(seed.seed, now)].into(),
+            ..SeedView::default()
+        };
+        directory.set_seeds(now, seeds);
+
+        let missed = directory.iter().filter(|(_, entry)| !entry.has_left);
+        let names: Vec<_> = missed.map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["us-other"]);
+    }
 
     /// Hazard: each new gateway reports all dead ones as seen at its start. They then seem to have died together, and
     /// are never forgotten.
