@@ -39,14 +39,18 @@ pub(super) fn restore_command(
     let Timestamp { hlc: given_at, .. } = saved.commanded_at()?;
     let current = logs.replica.record(worker);
 
+    // The worker may have been removed so long ago that its tombstone is gone. No removal ends a maintenance state (I25).
+    let may_be_forgotten = logs.replica.tombstone_watermark().hlc >= given_at;
+    if current.is_none() && may_be_forgotten && !is_maintenance(worker) {
+        return None;
+    }
+
     let Restoration {
         incarnation,
         labels,
         given_at,
-    } = match (current, &saved.meta) {
-        // The worker may have been removed so long ago that its tombstone is gone.
-        (None, _) if logs.replica.tombstone_watermark().hlc >= given_at => return None,
-        (_, Some(meta)) if !saved.incarnation.is_removed() => {
+    } = match &saved.meta {
+        Some(meta) if !saved.incarnation.is_removed() => {
             // Removing a maintenance record is no command. A gateway of release 0.1.0 does so if its replica is crowded.
             let current = current.map(|record| WorkerRecord {
                 removed_at: record.removed_at.filter(|_| !is_maintenance(worker)),

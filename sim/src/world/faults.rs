@@ -205,11 +205,13 @@ impl World {
                 worker,
                 is_set,
             } => {
-                self.engines[worker].is_enable_ordered |= !is_set;
+                let name = self.worker_ids.get(worker).name().to_owned();
                 let labels = Vec::from_iter(is_set.then(|| DISABLED.into()));
-                let worker = maintenance_id(self.worker_ids.get(worker).name())
-                    .expect("the name should be short");
-                self.handle(node, Input::Local(Local::Labelled { worker, labels }));
+                let id = maintenance_id(&name).expect("the name should be short");
+                if !is_set {
+                    self.engines[worker].enabled_names.push(name);
+                }
+                self.handle(node, Input::Local(Local::Labelled { worker: id, labels }));
             }
             Fault::Reset { node, worker } => {
                 let worker = self.worker_ids.get(worker);

@@ -111,10 +111,8 @@ impl World {
     }
 
     fn was_enabled(&self, name: &str) -> bool {
-        let mut engines = self.engines.iter().enumerate();
-        engines.any(|(index, engine)| {
-            engine.is_enable_ordered && self.worker_ids.get(index).name() == name
-        })
+        let mut names = self.engines.iter().flat_map(|engine| &engine.enabled_names);
+        names.any(|enabled| enabled == name)
     }
 
     /// Returns whether an operator or a deployment may have ended something essential.
