@@ -133,14 +133,15 @@ async fn rotate_files(
         replace_everywhere(
             gateways,
             &file(owner),
-            &format!("{}\n{}\n", key(owner, "new"), key(owner, "old")),
+            &format!("{}\n{}\n", key(owner, "old"), key(owner, "new")),
         )
         .await;
     }
     *traffic.generation.lock() = "new";
     traffic.advance().await;
     for owner in TENANTS.into_iter().chain(["admin", "worker"]) {
-        replace_everywhere(gateways, &file(owner), &key(owner, "new")).await;
+        let text = format!("revoked {}\n{}\n", key(owner, "old"), key(owner, "new"));
+        replace_everywhere(gateways, &file(owner), &text).await;
     }
     replace_everywhere(gateways, &file("cert"), &new_tls.cert.pem()).await;
     traffic.advance().await;

@@ -62,41 +62,27 @@ async fn salt(gateway: &Process, key: &str, worker: &FakeWorker) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_keeps_its_salt_through_a_rotation() {
-    for is_mesh in [false, true] {
-        let worker = FakeWorker::serving(MODEL).await;
-        let files = Files::new();
-        let mesh = Mesh::new().unwrap();
-        let member = if is_mesh {
-            mesh.add_member("g")
-        } else {
-            String::new()
-        };
-        let gateway = Process::start(&worker, &[&files.keys(""), &member]).await;
-        let original = salt(&gateway, OLD, &worker).await;
-        assert_ne!(salt(&gateway, OTHER, &worker).await, original);
+    let worker = FakeWorker::serving(MODEL).await;
+    let files = Files::new();
+    let gateway = Process::start(&worker, &[&files.keys("")]).await;
+    let original = salt(&gateway, OLD, &worker).await;
+    assert_ne!(salt(&gateway, OTHER, &worker).await, original);
 
-        files.write("a", &format!("{NEW}\n{OLD}\n"));
-        assert_eq!(salt(&gateway, NEW, &worker).await, original);
-        assert_eq!(salt(&gateway, OLD, &worker).await, original);
+    files.write("a", &format!("{OLD}\n{NEW}\n"));
+    assert_eq!(salt(&gateway, NEW, &worker).await, original);
+    assert_eq!(salt(&gateway, OLD, &worker).await, original);
 
-        files.write("a", NEW);
-        until_status(&gateway, OLD, 401).await;
-        assert_eq!(salt(&gateway, NEW, &worker).await, original);
+    files.write("a", &format!("revoked {OLD}\n{NEW}\n"));
+    until_status(&gateway, OLD, 401).await;
+    assert_eq!(salt(&gateway, NEW, &worker).await, original);
 
-        // Another deployment has other secrets, so the tenant's name does not give the salt away.
-        let other_mesh = secret();
-        let member = format!(
-            "mesh.listen = '{}'\nmesh.secret_file = {:?}",
-            free_address().unwrap(),
-            other_mesh.path
-        );
-        let stranger = Process::start(
-            &worker,
-            &[&files.keys(""), if is_mesh { &member } else { "" }],
-        )
-        .await;
-        assert_ne!(salt(&stranger, NEW, &worker).await, original);
-    }
+    let started_later = Process::start(&worker, &[&files.keys("")]).await;
+    assert_eq!(salt(&started_later, NEW, &worker).await, original);
+
+    // Whoever has a leaked key can compute its salt, so deleting the key replaces the salt.
+    files.write("a", NEW);
+    let read = async || salt(&gateway, NEW, &worker).await;
+    until_read("a new salt", read, |salt| *salt != original).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::decisions::NO_DECISION;
 use crate::admin::printable::printable;
-use crate::config::key_lines;
+use crate::config::valid_keys;
 
 /// The size limit for JSON responses. For comparison, one page of a gateway's state is a few hundred kilobytes.
 const JSON_BYTES_MAX: usize = 64 << 20;
@@ -221,8 +221,10 @@ pub(crate) fn read_token(path: Option<&Path>) -> Result<Option<String>, ToolErro
         return Ok(None);
     };
 
-    match small_file::read(path, CREDENTIAL_MIB_MAX) {
-        Ok(text) => Ok(Some(key_lines(&text).next().unwrap_or_default().to_owned())),
+    match small_file::read_lossy(path, CREDENTIAL_MIB_MAX) {
+        Ok(text) => Ok(Some(
+            valid_keys(&text).next().unwrap_or_default().to_owned(),
+        )),
         Err(error) => Err(ToolError(format!(
             "--token-file: {} cannot be read: {error}",
             path.display()

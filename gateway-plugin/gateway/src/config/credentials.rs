@@ -12,12 +12,9 @@ use covey_status::small_file::{self, CREDENTIAL_MIB_MAX};
 use rustls::ServerConfig;
 
 use super::error::ConfigError;
-use super::secrets::Secret;
+use super::key_file::{BYTES_MIN, KeyFile, valid_keys};
 use super::settings::Settings;
 use super::tls;
-
-/// Minimum length of keys and tokens, in bytes.
-const BYTES_MIN: usize = 16;
 
 /// The contents of all credential files at one moment, or why a file could not be read.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -56,6 +53,20 @@ impl CredentialFiles {
         Self(files)
     }
 
+    /// Returns these files, with the new content of each on which two consecutive reads agree. A single read can see a file
+    /// that is half written.
+    pub(crate) fn with_stable_changes(&self, earlier: &Self, later: &Self) -> Self {
+        let mut files = self.clone();
+        for (path, content) in &mut files.0 {
+            if let Some(new) = later.0.get(path)
+                && earlier.0.get(path) == Some(new)
+            {
+                content.clone_from(new);
+            }
+        }
+        files
+    }
+
     /// Returns these files, with an error for each that is only the start of its content in `complete`. The others are added
     /// to `complete`. Without this check, an interrupted copy could turn the first half of a key into a valid key.
     fn without_truncated(mut self, complete: &mut BTreeMap<PathBuf, String>) -> Self {
@@ -83,9 +94,9 @@ pub(crate) struct Credentials {
     pub(crate) files: CredentialFiles,
     /// The latest content of each file that was not truncated.
     complete_files: BTreeMap<PathBuf, String>,
-    /// The valid keys of each tenant, by name. A tenant has none once all have been revoked.
-    pub(super) tenant_keys: BTreeMap<String, Vec<Secret>>,
-    pub(super) admin_tokens: Vec<Secret>,
+    /// The keys of each tenant, by name.
+    pub(super) tenant_keys: BTreeMap<String, KeyFile>,
+    pub(super) admin_tokens: KeyFile,
     /// The `Authorization` header for each file with a worker's key.
     pub(super) worker_keys: BTreeMap<PathBuf, HeaderValue>,
     pub(super) tls: Option<Arc<ServerConfig>>,
@@ -144,21 +155,24 @@ impl Credentials {
         for key in &settings.keys {
             let current = self.tenant_keys.entry(key.name.clone()).or_default();
             listed.push(revoke_and_list(current, files, "keys", &key.file));
-            owners.extend(current.iter().map(|secret| (secret.clone(), &key.name)));
+            owners.extend(current.reserved().map(|secret| (secret.clone(), &key.name)));
         }
 
         let mut errors = Vec::new();
         for (key, listed) in settings.keys.iter().zip(listed) {
-            let secrets = match listed {
-                Ok(secrets) => secrets,
+            let file = match listed {
+                Ok(file) => file,
                 Err(error) => {
                     errors.push(error);
                     continue;
                 }
             };
 
-            let mut known_owners = secrets.iter().filter_map(|secret| owners.get(secret));
-            if let Some(other) = known_owners.find(|owner| ***owner != key.name) {
+            let other_owner = file
+                .reserved()
+                .filter_map(|secret| owners.get(secret))
+                .find(|owner| ***owner != key.name);
+            if let Some(other) = other_owner {
                 let problem = format!(
                     "{:?}: the file contains the same key as {other:?}",
                     key.name
@@ -166,8 +180,8 @@ impl Credentials {
                 errors.push(ConfigError::new("keys", problem));
                 continue;
             }
-            owners.extend(secrets.iter().map(|secret| (secret.clone(), &key.name)));
-            self.tenant_keys.insert(key.name.clone(), secrets);
+            owners.extend(file.reserved().map(|secret| (secret.clone(), &key.name)));
+            self.tenant_keys.insert(key.name.clone(), file);
         }
         errors
     }
@@ -234,45 +248,16 @@ fn worker_key_files(settings: &Settings) -> impl Iterator<Item = (&'static str, 
         .chain(own.map(|path| ("workers.api_key_file", path)))
 }
 
-/// Returns the lines of a key file, without blank lines and comments. A comment begins with `#`, at the start of a line or
-/// after whitespace.
-pub(crate) fn key_lines(text: &str) -> impl Iterator<Item = &str> {
-    let lines = text.lines().map(|line| without_comment(line).trim());
-    lines.filter(|line| !line.is_empty())
-}
-
-fn without_comment(line: &str) -> &str {
-    let before_each_hash = line.match_indices('#').map(|(at, _)| &line[..at]);
-    let mut candidates = before_each_hash
-        .filter(|before| before.is_empty() || before.ends_with(char::is_whitespace));
-    candidates.next().unwrap_or(line)
-}
-
-fn is_key(line: &str) -> bool {
-    line.len() >= BYTES_MIN && line.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-/// Returns the keys in a file that has one per line, and removes those that it no longer has from `current`.
-///
-/// A file that is unreadable, or has lines but not a single key, revokes nothing. It is damaged rather than edited.
+/// Returns the keys in a file, and removes those that it no longer accepts from `current`.
 fn revoke_and_list(
-    current: &mut Vec<Secret>,
+    current: &mut KeyFile,
     files: &CredentialFiles,
     setting: &str,
     path: &Path,
-) -> Result<Vec<Secret>, ConfigError> {
-    let (keys, others): (Vec<_>, Vec<_>) =
-        key_lines(files.text(setting, path)?).partition(|line| is_key(line));
-    let secrets: Vec<_> = keys.into_iter().map(Secret::new).collect();
-    if !secrets.is_empty() || others.is_empty() {
-        let listed: std::collections::HashSet<_> = secrets.iter().collect();
-        current.retain(|secret| listed.contains(secret));
-    }
-
-    if secrets.is_empty() || !others.is_empty() {
-        return Err(invalid_key(setting, path, "one key per line, each"));
-    }
-    Ok(secrets)
+) -> Result<KeyFile, ConfigError> {
+    let text = files.text(setting, path)?;
+    current.revoke_missing(text);
+    KeyFile::parse(text).ok_or_else(|| invalid_key(setting, path, "one key per line, each"))
 }
 
 /// Returns the `Authorization` header for workers.
@@ -281,9 +266,9 @@ fn authorization(
     setting: &str,
     path: &Path,
 ) -> Result<HeaderValue, ConfigError> {
-    let lines: Vec<_> = key_lines(files.text(setting, path)?).collect();
-    let key = match lines[..] {
-        [key] if is_key(key) => key,
+    let text = files.text(setting, path)?;
+    let key = match Vec::from_iter(valid_keys(text))[..] {
+        [key] if KeyFile::parse(text).is_some() => key,
         _ => return Err(invalid_key(setting, path, "one line")),
     };
 
@@ -320,6 +305,7 @@ fn check_kubeconfig<'a>(text: &'a str, path: &Path) -> Result<&'a str, ConfigErr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::secrets::Secret;
 
     const OLD: &str = "old-0123456789abcdef";
     const NEW: &str = "new-0123456789abcdef";
@@ -338,7 +324,11 @@ mod tests {
         assert_eq!(credentials.update(&settings, files(Ok(OLD), OTHER)), []);
 
         let errors = credentials.update(&settings, files(a, b));
-        let is_valid = |key: &&str| credentials.tenant_keys["a"].contains(&Secret::new(key));
+        let is_valid = |key: &&str| {
+            credentials.tenant_keys["a"]
+                .valid
+                .contains(&Secret::new(key))
+        };
         (
             [OLD, NEW, OTHER].into_iter().filter(is_valid).collect(),
             errors.len(),
@@ -360,6 +350,8 @@ mod tests {
     #[test]
     fn a_removed_key_is_revoked_whatever_else_is_wrong() {
         assert_eq!(after(Ok(""), OTHER), (vec![], 1));
+        assert_eq!(after(Ok(&format!("#{OLD}")), OTHER), (vec![], 1));
+        assert_eq!(after(Ok(&format!("revoked {OLD}")), OTHER), (vec![], 0));
         assert_eq!(after(Ok(&format!("{NEW}\nshort")), OTHER), (vec![], 1));
         assert_eq!(after(Ok(OTHER), OTHER), (vec![], 1));
         assert_eq!(after(Ok(NEW), "short"), (vec![NEW], 1));
@@ -370,10 +362,10 @@ mod tests {
     }
 
     #[test]
-    fn no_comment_is_a_key() {
-        let text = format!("####################\n#{OLD}\n#old key\n{NEW}\t# new\n  a#b");
-        assert_eq!(Vec::from_iter(key_lines(&text)), [NEW, "a#b"]);
-        assert_eq!(after(Ok(&format!("#{OLD}")), OTHER), (vec![], 1));
+    fn no_tenant_gets_the_salt_of_another() {
+        let revoked = format!("revoked {OLD}\n{NEW}");
+        assert_eq!(after(Ok(&revoked), OTHER), (vec![NEW], 0));
+        assert_eq!(after(Ok(&revoked), OLD), (vec![NEW], 1));
     }
 
     #[test]
@@ -382,6 +374,15 @@ mod tests {
         std::fs::write(&file, [b"# M\xfcller\n", NEW.as_bytes()].concat()).expect("written");
         let text = read_file(file.path()).expect("readable");
         assert_eq!(after(Ok(&text), OTHER), (vec![NEW], 0));
+    }
+
+    #[test]
+    fn a_file_that_keeps_changing_delays_no_other() {
+        let files = |a: &str, b: &str| {
+            CredentialFiles([("a".into(), Ok(a.into())), ("b".into(), Ok(b.into()))].into())
+        };
+        let applied = files(OLD, "1").with_stable_changes(&files(NEW, "2"), &files(NEW, "3"));
+        assert!(applied == files(NEW, "1"));
     }
 
     #[test]

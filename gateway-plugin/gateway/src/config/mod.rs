@@ -10,6 +10,7 @@ mod credentials;
 mod discovery;
 mod endpoint;
 mod error;
+mod key_file;
 mod mesh;
 mod models;
 mod paths;
@@ -41,12 +42,13 @@ use covey_mesh_net::StateConfig;
 use rustls::ServerConfig;
 use tracing_subscriber::EnvFilter;
 
+pub(crate) use self::credentials::CredentialFiles;
 use self::credentials::Credentials;
-pub(crate) use self::credentials::{CredentialFiles, key_lines};
 pub use self::discovery::{AddressState, Addresses, Found, Service, WorkerList};
 pub(crate) use self::endpoint::endpoint;
 pub(crate) use self::error::NO_ADDRESS;
 pub use self::error::{ConfigError, flag_for_setting};
+pub(crate) use self::key_file::valid_keys;
 pub(crate) use self::mesh::{is_remote, read_secret_file, wildcard};
 pub use self::secrets::{ApiKey, Isolate, Secret};
 pub use self::settings::{
@@ -217,7 +219,7 @@ impl Config {
             settings: Arc::new(settings.clone()),
             credentials,
         };
-        config.use_credentials(&[]);
+        config.use_credentials();
         Ok(config)
     }
 
@@ -226,7 +228,7 @@ impl Config {
     pub(crate) fn with_credential_files(&self, files: CredentialFiles) -> (Self, Vec<ConfigError>) {
         let mut config = self.clone();
         let errors = config.credentials.update(&self.settings, files);
-        config.use_credentials(&self.keys);
+        config.use_credentials();
 
         // A picker can be told to use no TLS, and offers only HTTP/2.
         if let (Some(_), Some(new)) = (&self.tls, &config.credentials.tls) {
@@ -239,21 +241,21 @@ impl Config {
     }
 
     /// Hands the keys and tokens in `self.credentials` to the settings that use them.
-    fn use_credentials(&mut self, previous_keys: &[ApiKey]) {
+    fn use_credentials(&mut self) {
         let Self {
             credentials,
             settings,
             ..
         } = self;
 
-        let previous: BTreeMap<_, _> = previous_keys.iter().map(|key| (&key.name, key)).collect();
         for key in &mut self.keys {
-            let secrets = &credentials.tenant_keys[&key.name];
-            key.set_secrets(secrets, &self.covey.mesh, previous.get(&key.name).copied());
+            let file = &credentials.tenant_keys[&key.name];
+            key.secrets.clone_from(&file.valid);
+            key.salt_key.clone_from(&file.first);
         }
 
         let token_file = settings.admin.token_file.as_ref();
-        self.admin_tokens = token_file.map(|_| credentials.admin_tokens.clone());
+        self.admin_tokens = token_file.map(|_| credentials.admin_tokens.valid.clone());
 
         let worker_key_file = settings.engines.api_key_file.as_ref();
         self.covey.worker_authorization =
@@ -288,9 +290,6 @@ impl Config {
         self.traces.clone_from(&running.traces);
         self.protocol = running.protocol;
         self.test_hooks = running.test_hooks;
-
-        // The cache salts depend on the hash key in use, or on the previous keys.
-        self.use_credentials(&running.keys);
     }
 
     /// Converts a gateway configuration into one for an Envoy endpoint picker. Unless `is_plaintext` is set, the picker

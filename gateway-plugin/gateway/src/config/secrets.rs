@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::num::NonZeroU64;
 
-use covey::{MeshSettings, RateLimits, Tenant};
+use covey::{RateLimits, Tenant};
 use covey_crdt::id::ModelName;
 use covey_router::workers::ModelCard;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -59,7 +59,7 @@ pub struct ApiKey {
     pub name: String,
     /// The valid keys, of which there are several during a rotation.
     pub secrets: Vec<Secret>,
-    /// The secret from which the tenant's cache salts are derived.
+    /// The first key in the tenant's file, even if it is revoked. All gateways derive the tenant's cache salts from it.
     pub(crate) salt_key: Secret,
     /// Rate and concurrency limits, across all gateways.
     pub limits: RateLimits,
@@ -89,36 +89,6 @@ impl ApiKey {
         tenant.is_single_tenant = self.is_only_key;
         tenant.weight = self.weight;
         tenant
-    }
-
-    /// Replaces the valid keys. All of them share one cache salt, which a rotation does not change.
-    ///
-    /// In a mesh, the salt is derived from the hash key, which every gateway has. A standalone gateway has no secret
-    /// other than the tenant's keys. It takes the first, and keeps the salt of the `previous` keys if one of them stays.
-    pub(super) fn set_secrets(
-        &mut self,
-        secrets: &[Secret],
-        mesh: &MeshSettings,
-        previous: Option<&Self>,
-    ) {
-        let overlaps = |previous: &&Self| previous.secrets.iter().any(|old| secrets.contains(old));
-
-        self.salt_key = if mesh.net.is_some() {
-            let material = serde_json::json!([
-                "covey/cache-salt/1",
-                mesh.hash_key.as_bytes(),
-                mesh.cluster,
-                self.name
-            ]);
-            Secret::new(material.to_string())
-        } else if let Some(previous) = previous.filter(overlaps) {
-            previous.salt_key.clone()
-        } else {
-            // A key can move to another tenant, which must not inherit its salt.
-            let Secret(first) = secrets.first().cloned().unwrap_or_default();
-            Secret::new([&first, self.name.as_bytes()].concat())
-        };
-        self.secrets = secrets.to_vec();
     }
 
     /// Returns whether the tenant may use a model or adapter. Allowing an alias allows the model it points to.
@@ -156,7 +126,7 @@ impl ApiKey {
         let Self {
             name,
             secrets,
-            salt_key: _,
+            salt_key,
             limits,
             weight,
             models,
@@ -176,8 +146,11 @@ impl ApiKey {
         // report has `keys.isolate` in full.
         let requires_isolation = *isolate == Isolate::Required;
 
-        let secrets: BTreeSet<_> = secrets.iter().map(|secret| secret.0).collect();
-        let secret_bytes = Vec::from_iter(secrets.into_iter().flatten());
+        let sorted: BTreeSet<_> = secrets.iter().map(|secret| secret.0).collect();
+        let mut secret_bytes = Vec::from_iter(sorted.into_iter().flatten());
+        if secrets != std::slice::from_ref(salt_key) {
+            secret_bytes.extend(salt_key.0);
+        }
 
         xxh3_64(
             serde_json::json!([
@@ -216,7 +189,7 @@ impl ApiKey {
     }
 }
 
-/// Validates the `[[keys]]` entries. The tenants have no valid keys until [`ApiKey::set_secrets`].
+/// Validates the `[[keys]]` entries. The tenants have no valid keys until their files are read.
 pub(super) fn api_keys(entries: &[KeySettings]) -> Result<Vec<ApiKey>, ConfigError> {
     let mut keys = Vec::new();
     let mut names = HashSet::new();

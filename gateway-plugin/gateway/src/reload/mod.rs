@@ -220,7 +220,7 @@ impl Reloader {
         let (_running, aborted) = mpsc::channel::<()>();
         let poll = move || {
             let mut secret_file = Stable::new();
-            let mut other_files = Stable::new();
+            let mut last_read = CredentialFiles::default();
             while aborted.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // The lock prevents a concurrent reload from changing the paths.
                 let _lock = self.source.lock();
@@ -228,10 +228,10 @@ impl Reloader {
                     self.rotation.lock().apply(self.covey.mesh(), read);
                 }
 
-                let files = self.config.load_full().credentials.files.read_again();
-                if let Some(files) = other_files.poll(files) {
-                    self.apply_credentials(files);
-                }
+                let applied = &self.config.load_full().credentials.files;
+                let read = applied.read_again();
+                self.apply_credentials(applied.with_stable_changes(&last_read, &read));
+                last_read = read;
             }
         };
         let _ = spawn_blocking(|| supervise_blocking("credential files", poll)).await;

@@ -1,6 +1,6 @@
-//! [`Stable`] debounces the polling of files, because a single poll can see a file that is half written.
+//! [`Stable`] debounces the polling of the mesh secret file, because a single poll can see a file that is half written.
 
-/// The latest content of some files.
+/// The latest content of a file.
 pub(super) struct Stable<T> {
     last: Option<T>,
     is_applied: bool,
