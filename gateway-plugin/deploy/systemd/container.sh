@@ -44,6 +44,7 @@ echo "ok: a reload applies a valid file, and fails with an invalid one"
 for step in accept present revoke; do covey rotate-secret "$step" > /dev/null; done
 install -m 640 -g covey-config mesh.secret /etc/covey/new
 mv /etc/covey/new /etc/covey/mesh.secret
+cp /etc/covey/covey.toml .
 covey gateway --config covey.toml --mesh-name peer --mesh-listen 10.0.0.2:7081 \
   --listen 127.0.0.1:8081 --admin-listen 127.0.0.1:9081 --metrics-listen 127.0.0.1:9181 > /dev/null 2>&1 &
 eventually prints '2 gateways agree' covey status

@@ -112,6 +112,16 @@ async fn a_damaged_file_keeps_its_keys_and_blocks_no_revocation() {
     .await;
     assert_eq!(ask(&gateway, OLD).await, 200);
 
+    // Neither polling nor a reload turns half a key into a valid one.
+    files.write("a", &format!("{OLD}\n{NEW}"));
+    files.write("b", OTHER);
+    until_status(&gateway, NEW, 200).await;
+    let half = &NEW[..NEW.len() - 1];
+    files.write("a", &format!("{OLD}\n{half}"));
+    assert_eq!(status_of(gateway.admin_post("/reload")).await, 422);
+    assert_eq!(ask(&gateway, half).await, 401);
+    files.write("b", "");
+
     // A gateway whose keys have all been revoked must not take that for authentication being off.
     files.write("a", "");
     until_status(&gateway, OLD, 401).await;

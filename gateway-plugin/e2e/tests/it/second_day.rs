@@ -159,7 +159,7 @@ async fn a_failure_counts_under_the_requested_model_and_made_up_names_are_bounde
     })
     .await;
     let blames_missing =
-        |incident: &covey_status::Incident| incident.summary.contains("for model missing");
+        |incident: &covey_status::Incident| incident.summary.contains("requests for model missing");
     assert!(incidents.iter().all(blames_missing), "{incidents:?}");
 
     for number in 0..100 {

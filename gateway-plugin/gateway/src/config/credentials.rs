@@ -15,6 +15,7 @@ use super::error::ConfigError;
 use super::key_file::{BYTES_MIN, KeyFile, valid_keys};
 use super::settings::Settings;
 use super::tls;
+use super::truncation::CompleteFiles;
 
 /// The contents of all credential files at one moment, or why a file could not be read.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -67,15 +68,13 @@ impl CredentialFiles {
         files
     }
 
-    /// Returns these files, with an error for each that is only the start of its content in `complete`. The others are added
-    /// to `complete`. Without this check, an interrupted copy could turn the first half of a key into a valid key.
-    fn without_truncated(mut self, complete: &mut BTreeMap<PathBuf, String>) -> Self {
+    /// Returns these files, with an error for each that is cut off.
+    fn without_truncated(mut self, complete: &mut CompleteFiles) -> Self {
         for (path, content) in &mut self.0 {
-            let Ok(text) = content else { continue };
-            if complete.get(path).is_some_and(|old| is_cut_off(old, text)) {
-                *content = Err("it is cut off in the middle of a line".to_owned());
-            } else {
-                complete.insert(path.clone(), text.clone());
+            if let Ok(text) = content
+                && let Err(problem) = complete.accept(path, text)
+            {
+                *content = Err(problem);
             }
         }
         self
@@ -92,8 +91,7 @@ impl CredentialFiles {
 pub(crate) struct Credentials {
     /// The files as they were last applied.
     pub(crate) files: CredentialFiles,
-    /// The latest content of each file that was not truncated.
-    complete_files: BTreeMap<PathBuf, String>,
+    complete_files: CompleteFiles,
     /// The keys of each tenant, by name.
     pub(super) tenant_keys: BTreeMap<String, KeyFile>,
     pub(super) admin_tokens: KeyFile,
@@ -110,6 +108,21 @@ impl Credentials {
         let mut credentials = Self::default();
         let errors = credentials.update(settings, CredentialFiles::read(settings));
         errors.into_iter().next().map_or(Ok(credentials), Err)
+    }
+
+    /// Takes over what the `running` credentials know about earlier contents, after a reload.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if a file is cut off.
+    pub(crate) fn continue_from(&mut self, running: &Self) -> Result<(), ConfigError> {
+        self.complete_files = running.complete_files.clone();
+        for (path, content) in &self.files.0 {
+            let Ok(text) = content else { continue };
+            self.complete_files.accept(path, text).map_err(|problem| {
+                ConfigError::new("configuration", format!("cannot use {path:?}: {problem}"))
+            })?;
+        }
+        Ok(())
     }
 
     /// Applies what is usable in `files`, and returns what is not.
@@ -228,13 +241,6 @@ impl std::fmt::Debug for Credentials {
 
 fn read_file(path: &Path) -> Result<String, String> {
     small_file::read_lossy(path, CREDENTIAL_MIB_MAX).map_err(|error| error.to_string())
-}
-
-/// Returns whether `new` is the start of `old`, and ends within a word.
-fn is_cut_off(old: &str, new: &str) -> bool {
-    let is_in_word = |character: char| !character.is_whitespace();
-    old.strip_prefix(new)
-        .is_some_and(|rest| new.ends_with(is_in_word) && rest.starts_with(is_in_word))
 }
 
 /// Returns the files with the workers' keys, each with the setting that names it.

@@ -46,7 +46,7 @@ impl KeyFile {
 
         let remaining: HashSet<_> = valid_keys(text).map(Secret::new).collect();
         self.valid.retain(|secret| remaining.contains(secret));
-        if !listed.contains(&self.first) {
+        if Self::parse(text).is_some() && !listed.contains(&self.first) {
             self.first = self.valid.first().cloned().unwrap_or_default();
         }
     }
@@ -70,19 +70,25 @@ impl<'a> Line<'a> {
     }
 
     fn parse(line: &'a str) -> Option<Self> {
-        let is_key = |word: &str| {
-            word.len() >= BYTES_MIN && word.bytes().all(|byte| byte.is_ascii_graphic())
-        };
-
-        let mut words = line.split_whitespace();
-        match (words.next()?, words.next(), words.next()) {
-            (key, None, _) if is_key(key) => Some(Self::Valid(key)),
-            (word, Some(key), None) if word.eq_ignore_ascii_case("revoked") && is_key(key) => {
-                Some(Self::Revoked(key))
-            }
-            _ => None,
+        if is_key(line) {
+            return Some(Self::Valid(line));
         }
+
+        // A revocation must take effect even with a colon, a remark or another word order.
+        let mut words = line.split_whitespace();
+        let is_revocation = words
+            .clone()
+            .any(|word| word.trim_end_matches(':').eq_ignore_ascii_case("revoked"));
+        let key = words.find(|word| is_key(word))?;
+        is_revocation.then_some(Self::Revoked(key))
     }
+}
+
+/// A line of only symbols, such as dashes, is a separator that anyone could guess.
+fn is_key(word: &str) -> bool {
+    word.len() >= BYTES_MIN
+        && word.bytes().all(|byte| byte.is_ascii_graphic())
+        && word.bytes().any(|byte| byte.is_ascii_alphanumeric())
 }
 
 /// Returns the keys that a file accepts, in order. A revoked key stays revoked if it is also listed as valid.
@@ -127,11 +133,23 @@ mod tests {
     }
 
     #[test]
+    fn an_invalid_line_is_no_key_and_changes_no_salt() {
+        let mut file = KeyFile::parse(&format!("{OLD}\n{NEW}")).unwrap();
+        let text = format!("--------------------\n{NEW}");
+        assert!(KeyFile::parse(&text).is_none());
+
+        file.revoke_missing(&text);
+        assert_eq!(file.valid, [Secret::new(NEW)]);
+        assert_eq!(file.first, Secret::new(OLD));
+    }
+
+    #[test]
     fn a_revoked_key_is_not_accepted_but_stays_the_first() {
         for text in [
             format!("revoked {OLD}\n{NEW}"),
             format!("REVOKED\t{OLD} # leaked\n{NEW}"),
-            format!("{OLD}\n{NEW}\nrevoked {OLD}"),
+            format!("{OLD}\n{NEW}\nrevoked: {OLD} leaked"),
+            format!("{OLD} revoked\n{NEW}"),
         ] {
             let file = KeyFile::parse(&text).unwrap();
             assert_eq!(file.valid, [Secret::new(NEW)]);

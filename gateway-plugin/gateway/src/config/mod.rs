@@ -23,6 +23,7 @@ mod tests;
 mod tls;
 mod tokens;
 mod traces;
+mod truncation;
 mod workers;
 pub(crate) mod zones;
 

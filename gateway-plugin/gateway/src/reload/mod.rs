@@ -89,6 +89,7 @@ impl Reloader {
             return Err(ConfigError::blank_file());
         }
 
+        new.credentials.continue_from(&old.credentials)?;
         new.keep_fixed(&old);
         self.gate.check_reload(&new)?;
         let new = self.switch(&old, new)?;

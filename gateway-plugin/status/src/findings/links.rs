@@ -283,7 +283,7 @@ impl<'a> Links<'a> {
                 "{names} {verb} not responding to any gateway: the process is stalled, has stopped, or is cut off"
             ),
             "Requests sent there may hang or fail. Requests to other gateways are not affected.",
-            "Check the process, its CPU and its network, and restart it if necessary. If it is gone for good, make sure that the seeds no longer list it. It is then forgotten within 15 minutes.",
+            "Check the process, its CPU and its network, and restart it if necessary. If it is gone for good, remove it from the seeds, and reload. A gateway that no seed lists is forgotten within 15 minutes.",
         );
         Finding::new(IncidentKind::GatewaySilent, "", names, text)
     }

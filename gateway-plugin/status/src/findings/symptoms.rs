@@ -68,7 +68,12 @@ impl PoolSymptoms<'_> {
             return self.tenant_finding(window);
         };
 
-        let text = self.describe(&failing, "requests");
+        let whose = if self.models.len() > 1 && self.pool != covey_router::ANY_MODEL {
+            format!("requests for {}", model_phrase(self.pool))
+        } else {
+            "requests".to_owned()
+        };
+        let text = self.describe(&failing, &whose);
         let finding = Finding::new(
             IncidentKind::RequestsFailing,
             self.pool,
