@@ -349,9 +349,9 @@ mod tests {
                 seen_at_ms: 0,
                 has_left: false,
                 seed_record,
-                remote_zone: Some(ZoneName::new(zone).unwrap()),
+                remote_zone: Some(ZoneName::new(zone).expect("valid")),
             };
-            directory.insert(GatewayName::new(name).unwrap(), entry);
+            directory.insert(GatewayName::new(name).expect("valid"), entry);
         }
 
         let now = MonoTime::from_ms(60_000);

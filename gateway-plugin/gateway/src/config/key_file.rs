@@ -129,12 +129,15 @@ mod tests {
     fn no_comment_is_a_key() {
         let text = format!("####################\n#{OLD}\n#old key\n  {NEW}\t# new\r\n");
         assert_eq!(Vec::from_iter(valid_keys(&text)), [NEW]);
-        assert_eq!(KeyFile::parse(&text).unwrap().first, Secret::new(NEW));
+        assert_eq!(
+            KeyFile::parse(&text).expect("valid").first,
+            Secret::new(NEW)
+        );
     }
 
     #[test]
     fn an_invalid_line_is_no_key_and_changes_no_salt() {
-        let mut file = KeyFile::parse(&format!("{OLD}\n{NEW}")).unwrap();
+        let mut file = KeyFile::parse(&format!("{OLD}\n{NEW}")).expect("valid");
         let text = format!("--------------------\n{NEW}");
         assert!(KeyFile::parse(&text).is_none());
 
@@ -151,12 +154,12 @@ mod tests {
             format!("{OLD}\n{NEW}\nrevoked: {OLD} leaked"),
             format!("{OLD} revoked\n{NEW}"),
         ] {
-            let file = KeyFile::parse(&text).unwrap();
+            let file = KeyFile::parse(&text).expect("valid");
             assert_eq!(file.valid, [Secret::new(NEW)]);
             assert_eq!(file.first, Secret::new(OLD));
         }
 
-        let only_revoked = KeyFile::parse(&format!("revoked {OLD}")).unwrap();
+        let only_revoked = KeyFile::parse(&format!("revoked {OLD}")).expect("valid");
         assert_eq!(only_revoked.valid, []);
     }
 }
