@@ -1,7 +1,6 @@
 //! Lists every [`Holder`] of a prompt's prefix, for an embedding gateway that has its own routing policy.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use covey_crdt::change::Coverage;
 use covey_crdt::id::WorkerId;
@@ -44,10 +43,24 @@ impl Holder {
 }
 
 /// The length of a worker's prefix in tokens, without and with its pending prompts.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Prefix {
     cached: u64,
     announced: u64,
+}
+
+/// The prefixes of all workers. Worker numbers are dense, so they serve as indices.
+#[derive(Default)]
+struct Prefixes(Vec<Prefix>);
+
+impl Prefixes {
+    fn of(&mut self, number: WorkerNo) -> &mut Prefix {
+        let index = number.0 as usize;
+        if index >= self.0.len() {
+            self.0.resize(index + 1, Prefix::default());
+        }
+        &mut self.0[index]
+    }
 }
 
 /// Looks a prompt up in the placements and pending prompts of all gateways, and in the engines' KV events. Returns the
@@ -73,10 +86,10 @@ pub(crate) fn find_holders(scorer: &Scorer, config: &Config, request: &Request) 
     };
 
     let key = request.prompt.key();
-    let mut prefixes = BTreeMap::<WorkerNo, Prefix>::new();
+    let mut prefixes = Prefixes::default();
     let placed = index.lookup_in(Coverage::Placed, key.keyspace(), key.chain());
     for (number, tokens) in tokens_by_worker(&placed, key) {
-        prefixes.entry(number).or_default().cached = tokens;
+        prefixes.of(number).cached = tokens;
     }
 
     let has_lost_cache = |number| scorer.has_lost_cache(number);
@@ -85,7 +98,7 @@ pub(crate) fn find_holders(scorer: &Scorer, config: &Config, request: &Request) 
         .lock()
         .lookup(key.chain(), &index, has_lost_cache);
     for (number, tokens) in tokens_by_worker(&pending, key) {
-        prefixes.entry(number).or_default().announced = tokens;
+        prefixes.of(number).announced = tokens;
     }
 
     if let Some(key) = request.prompt.engine_key() {
@@ -102,14 +115,16 @@ pub(crate) fn find_holders(scorer: &Scorer, config: &Config, request: &Request) 
         // Take the longer match, because the host's tokens may differ from the engine's. Letting events override
         // placements could then lose cache hits (I13: KV events never make routing worse).
         for number in stored.holders().steps().iter().flat_map(Step::iter) {
-            let prefix = prefixes.entry(number).or_default();
+            let prefix = prefixes.of(number);
             prefix.cached = prefix.cached.max(stored.for_worker(number).tokens);
         }
     }
 
-    let mut holders = Vec::with_capacity(prefixes.len());
-    for (number, prefix) in prefixes {
-        if let Some(worker) = candidate(number) {
+    let mut holders = Vec::with_capacity(prefixes.0.len());
+    for (number, prefix) in (0..).map(WorkerNo).zip(prefixes.0) {
+        if prefix.cached.max(prefix.announced) > 0
+            && let Some(worker) = candidate(number)
+        {
             holders.push(Holder {
                 worker: worker.id().clone(),
                 cached_tokens: prefix.cached,
@@ -119,7 +134,6 @@ pub(crate) fn find_holders(scorer: &Scorer, config: &Config, request: &Request) 
         }
     }
 
-    holders.retain(|holder| holder.tokens() > 0);
     holders.sort_by_key(|holder| Reverse((holder.tokens(), holder.cached_tokens)));
     holders
 }
