@@ -68,7 +68,8 @@ impl PoolSymptoms<'_> {
             return self.tenant_finding(window);
         };
 
-        let whose = if self.models.len() > 1 && self.pool != covey_router::ANY_MODEL {
+        let has_other_models = self.models.iter().any(|model| model.name != self.pool);
+        let whose = if has_other_models && self.pool != covey_router::ANY_MODEL {
             format!("requests for {}", model_phrase(self.pool))
         } else {
             "requests".to_owned()

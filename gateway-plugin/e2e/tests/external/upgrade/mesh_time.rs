@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use covey_status::out_of_sync_reason;
 use futures_util::future::join_all;
 
 use super::Release;
@@ -50,7 +51,14 @@ async fn meet(warm: (&Release, usize), late: (&Release, usize), offset_s: i64) -
         gateway.started().await;
         Conversation::start(gateway, &format!("meeting{nth}")).await;
     }
-    until_converged(&Vec::from_iter(&gateways)).await;
+    // The exit code of `covey status` is of no use here, because the versions differ.
+    let is_in_sync = |gateway: &Process| {
+        let status = report(gateway).1.status;
+        let present = status.peers.iter().filter(|peer| !peer.left);
+        present.count() == gateways.len() - 1 && out_of_sync_reason(&status).is_none()
+    };
+    until("convergence", || gateways.iter().all(is_in_sync)).await;
+
     let digests = async || {
         let pages = join_all(gateways.iter().map(|gateway| gateway.json("/mesh"))).await;
         Vec::from_iter(
