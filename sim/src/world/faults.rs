@@ -209,7 +209,7 @@ impl World {
                 let labels = Vec::from_iter(is_set.then(|| DISABLED.into()));
                 let id = maintenance_id(&name).expect("the name should be short");
                 if !is_set {
-                    self.engines[worker].enabled_names.push(name);
+                    self.enabled_workers.insert(name);
                 }
                 self.handle(node, Input::Local(Local::Labelled { worker: id, labels }));
             }

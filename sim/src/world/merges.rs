@@ -102,17 +102,12 @@ impl World {
                     .or_else(|| {
                         slot.disabled
                             .check(slot.name.as_str(), node.replica(), |name| {
-                                self.was_enabled(name)
+                                self.enabled_workers.contains(name)
                             })
                     })
             })
             .collect();
         self.outcome.violations.extend(violations);
-    }
-
-    fn was_enabled(&self, name: &str) -> bool {
-        let mut names = self.engines.iter().flat_map(|engine| &engine.enabled_names);
-        names.any(|enabled| enabled == name)
     }
 
     /// Returns whether an operator or a deployment may have ended something essential.

@@ -51,7 +51,7 @@ mod wire;
 mod worker_ids;
 mod workers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_crdt::id::{GatewayName, ReplicaId};
 use covey_crdt::timestamp::WallMs;
@@ -170,6 +170,8 @@ pub struct World {
     needs_slow_donor: bool,
     /// Where each mesh time came from, and who has had it.
     times: Times,
+    /// The names of the workers that an operator has ever enabled, including those that a deployment has replaced.
+    enabled_workers: BTreeSet<String>,
     is_done: bool,
     outcome: Outcome,
     options: RunOptions,
@@ -275,6 +277,7 @@ impl World {
             needs_propagation: false,
             needs_slow_donor: false,
             times: Times::default(),
+            enabled_workers: BTreeSet::new(),
             is_done: false,
             outcome: Outcome {
                 bound_ms: bound::initial_ms(&plan),

@@ -42,8 +42,6 @@ pub(super) struct Engine {
     pub(super) is_removal_ordered: bool,
     /// Whether an operator has ever given a command that can leave the worker without labels.
     pub(super) is_undrain_ordered: bool,
-    /// The names under which an operator has enabled the worker. A deployment renames it.
-    pub(super) enabled_names: Vec<String>,
     /// Whether a gateway has ever been told to forget the worker's placements.
     pub(super) is_reset_ordered: bool,
     /// Whether the worker has ever flapped or been removed, which exempts it from incarnation checks.
@@ -67,7 +65,6 @@ impl Engine {
             is_removed: false,
             is_removal_ordered: false,
             is_undrain_ordered: false,
-            enabled_names: Vec::new(),
             is_reset_ordered: false,
             is_disturbed: false,
             forced_incarnations: 0,
