@@ -84,7 +84,8 @@ pub const LOG_AGE_MAX: Duration = Duration::from_mins(2);
 pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of logs of each kind. Beyond this, logs known only from peers' reports are ignored.
 pub(crate) const LOGS_MAX: usize = 16_384;
-/// Held ops are dropped if their log makes no progress for this long, and no linked peer can fill its gap.
+/// Held ops are dropped if their log makes no progress for this long, and either no linked peer can fill its gap or
+/// they are still in the future.
 pub(crate) const HELD_AGE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of local events that are queued while the gateway joins.
 pub const WAITING_MAX: usize = 4_096;

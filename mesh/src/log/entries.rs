@@ -446,7 +446,7 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         }
     }
 
-    /// Frees retained ops that exceed the size or age limit, held ops in stalled logs, and empty logs.
+    /// Frees retained ops that exceed the size or age limit, and empty logs.
     pub(crate) fn trim(&mut self, now: MonoTime, bytes_max: usize, age_max: Duration) {
         self.evict_retained(now, bytes_max, age_max);
 
@@ -455,9 +455,6 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
             self.eviction_order.shrink_to(2 * self.eviction_order.len());
         }
 
-        if self.held_bytes > 0 {
-            self.drop_stalled_held_ops(now);
-        }
         if std::mem::take(&mut self.may_have_empty_logs) {
             self.logs.retain(|_, log| !log.is_empty());
         }
@@ -487,11 +484,22 @@ impl<Id: Clone + Hash + Ord, P: Ord + Clone, T> LogSet<Id, P, T> {
         }
     }
 
-    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MAX`], and that no peer can supply.
-    fn drop_stalled_held_ops(&mut self, now: MonoTime) {
+    /// Drops the held ops of logs that have made no progress for [`HELD_AGE_MAX`], if no peer can supply the log, or if
+    /// its first held op `is_early`.
+    ///
+    /// An early op may come from a mesh time that its writer has abandoned, and peers may have skipped it in a repair.
+    /// Only a new pull reveals that, and a log is never pulled for ops that it holds.
+    pub(crate) fn drop_stalled_held_ops(&mut self, now: MonoTime, is_early: impl Fn(&T) -> bool) {
+        if self.held_ops == 0 {
+            return;
+        }
+
         let stalled = self.select(|_, log| {
+            let Some(first) = log.held.values().next() else {
+                return false;
+            };
             let is_stalled = now.since(log.progress_at) >= HELD_AGE_MAX;
-            !log.held.is_empty() && log.claims.is_empty() && is_stalled
+            is_stalled && (log.claims.is_empty() || is_early(&first.op))
         });
         for id in stalled {
             self.remove_held_while(&id, |_| true);

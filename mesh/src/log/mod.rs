@@ -135,6 +135,9 @@ impl Logs {
         };
 
         self.gateways
+            .drop_stalled_held_ops(ctx.now, |held| ctx.is_future(held.op.timestamp()));
+        self.feeds.drop_stalled_held_ops(ctx.now, |_| false);
+        self.gateways
             .trim(ctx.now, sizes.log_bytes, gateway_log_age_max);
         self.feeds.trim(ctx.now, feed_log_bytes, log_age_max);
         self.release_staged(ctx.now);
