@@ -70,6 +70,19 @@ fn waiting_that_keeps_the_caches_from_thrashing_is_no_loss() {
 }
 
 #[test]
+fn a_backlog_after_a_fault_is_a_loss_only_if_least_connections_clears_it_sooner() {
+    for (seed, is_loss) in [(183, false), (40_084, true)] {
+        let twins = [Twin::NoFault];
+        let scenario = RandomScenario::from_seed(seed, &twins).unwrap().scenario();
+        let run = TwinRun::all(&scenario, &twins).unwrap().remove(0);
+
+        assert!(run.gaps[0].is_after_faults, "{run:?}");
+        assert!(run.gaps.iter().any(|gap| gap.spread > 0.0), "{run:?}");
+        assert_eq!(run.loss().is_some(), is_loss, "{run:?}");
+    }
+}
+
+#[test]
 fn clock_skew_starves_a_tenant_only_if_gateways_pass_on_virtual_times() {
     let loss = || loss("tenant-clock-skew.toml", Twin::OneGateway);
     assert!(loss().is_none());

@@ -118,7 +118,11 @@ fn run_seed(seed: u64, twins: &[Twin], folder: &Path, is_json: bool) -> Result<S
             text,
             "  repeat: covey-sim swarm --workloads --scenario {} --compare {}",
             file.display(),
-            loss.twin
+            if loss.is_after_faults {
+                Twin::NoFault
+            } else {
+                loss.twin
+            }
         );
     }
 

@@ -6,8 +6,9 @@ use std::fmt;
 use serde::Serialize;
 
 use super::Twin;
+use crate::compare::MethodResults;
 use crate::compare::results::{Period, Results};
-use crate::compare::statistics::ratio;
+use crate::compare::statistics::{deviation, ratio};
 use crate::scenario::file::Scenario;
 use crate::workload::Arrivals;
 
@@ -83,6 +84,8 @@ impl Measure {
 pub struct Gap {
     /// How the twin run differs.
     pub twin: Twin,
+    /// Whether only the time after the faults was compared, although the twin has them too.
+    pub is_after_faults: bool,
     /// What was measured.
     pub measure: Measure,
     /// The workload's name or number, or `None` for all clients.
@@ -91,13 +94,15 @@ pub struct Gap {
     pub covey: f64,
     /// The value in the twin run.
     pub other: f64,
-    /// How much worse Covey's value is, as a multiple of the tolerance. It is negative if Covey's value is better.
+    /// The standard deviation of Covey's shortfall over the reruns, as a multiple of the tolerance.
+    pub spread: f64,
+    /// How much worse Covey's value is beyond that spread, in the same unit. It is negative if Covey's value is better.
     pub severity: f64,
 }
 
 impl Gap {
     /// Compares the results of a scenario with those of its twin, and returns the worst gap first.
-    pub(super) fn all(scenario: &Scenario, twin: Twin, results: [&Results; 2]) -> Vec<Self> {
+    pub(super) fn all(scenario: &Scenario, twin: Twin, results: [&MethodResults; 2]) -> Vec<Self> {
         let mut gaps = if twin == Twin::SeparateZones {
             Self::in_healthy_zones(scenario, results)
         } else {
@@ -109,7 +114,7 @@ impl Gap {
     }
 
     /// Compares the workloads that meet their SLO without other zones. Lending may cost them latency within that SLO.
-    fn in_healthy_zones(scenario: &Scenario, results: [&Results; 2]) -> Vec<Self> {
+    fn in_healthy_zones(scenario: &Scenario, results: [&MethodResults; 2]) -> Vec<Self> {
         let by_workload = |measure| Self::by_workload(Twin::SeparateZones, measure, results);
         let goodputs = by_workload(Measure::Goodput);
         let failures = by_workload(Measure::Failures);
@@ -126,15 +131,15 @@ impl Gap {
     fn for_all_clients(
         scenario: &Scenario,
         twin: Twin,
-        [covey, other]: [&Results; 2],
+        [covey, other]: [&MethodResults; 2],
     ) -> Vec<Self> {
-        let whole = |measure| Self::new(twin, measure, None, [&covey.whole, &other.whole]);
+        let whole = |measure| Self::new(twin, measure, None, [covey, other]);
         let by_workload = |measure| Self::by_workload(twin, measure, [covey, other]);
 
         let serving = scenario.plan.serving.as_ref();
         let has_tenants = scenario.plan.has_several_tenants();
         let is_other_method = matches!(twin, Twin::Method(_));
-        let counts_failures = !has_repeated_failures(scenario, &other.whole);
+        let counts_failures = !has_repeated_failures(scenario, &other.mean.whole);
 
         let mut gaps = Vec::from_iter(whole(Measure::Throughput));
         if counts_failures {
@@ -158,7 +163,7 @@ impl Gap {
         // In an overload, admission control trades tail latency for throughput.
         let favours_throughput = is_other_method
             && serving.is_some_and(|serving| serving.admission_control)
-            && other.whole.goodput_ratio < Some(scenario.slo.target);
+            && other.mean.whole.goodput_ratio < Some(scenario.slo.target);
         if !favours_a_tenant && !favours_throughput {
             gaps.extend(whole(Measure::TailLatency));
             gaps.extend(latencies);
@@ -167,36 +172,49 @@ impl Gap {
     }
 
     /// Compares one measure in each workload.
-    fn by_workload(twin: Twin, measure: Measure, [covey, other]: [&Results; 2]) -> Vec<Self> {
-        let mut gaps = Vec::new();
-        for (index, (own, others)) in covey.workloads.iter().zip(&other.workloads).enumerate() {
-            let name = if own.name.is_empty() {
-                index.to_string()
-            } else {
-                own.name.clone()
-            };
-            let periods = [&own.whole, &others.whole];
-            gaps.extend(Self::new(twin, measure, Some(name), periods));
-        }
-        gaps
+    fn by_workload(twin: Twin, measure: Measure, results: [&MethodResults; 2]) -> Vec<Self> {
+        let workloads = 0..results[0].mean.workloads.len();
+        workloads
+            .filter_map(|index| Self::new(twin, measure, Some(index), results))
+            .collect()
     }
 
+    /// Compares one measure for the workload with this index, or for all clients.
     fn new(
         twin: Twin,
         measure: Measure,
-        workload: Option<String>,
-        periods: [&Period; 2],
+        workload: Option<usize>,
+        [own, others]: [&MethodResults; 2],
     ) -> Option<Self> {
-        let covey = measure.value(periods[0])?;
-        let other = measure.value(periods[1])?;
+        let value = |results: &Results| match workload {
+            Some(index) => measure.value(&results.workloads.get(index)?.whole),
+            None => measure.value(&results.whole),
+        };
+        let covey = value(&own.mean)?;
+        let other = value(&others.mean)?;
 
+        // Runs with the same seed have the same clients, so only their difference is noise.
+        let pairs = own.runs.iter().zip(&others.runs);
+        let differences: Vec<_> = pairs
+            .filter_map(|(own, other)| Some(value(&own.results)? - value(&other.results)?))
+            .collect();
+        let noise = deviation(&differences).unwrap_or(0.0);
+        let shortfall = measure.shortfall(covey, other)?;
+        let spread = (measure.shortfall(covey + noise, other)? - shortfall).abs();
+
+        let name = |index: usize| match own.mean.workloads[index].name.as_str() {
+            "" => index.to_string(),
+            name => name.to_owned(),
+        };
         Some(Self {
             twin,
+            is_after_faults: false,
             measure,
-            workload,
+            workload: workload.map(name),
             covey,
             other,
-            severity: measure.shortfall(covey, other)? / measure.tolerance(),
+            spread: spread / measure.tolerance(),
+            severity: (shortfall - spread) / measure.tolerance(),
         })
     }
 
@@ -237,6 +255,10 @@ impl fmt::Display for Gap {
             ", against {} with {}",
             self.measure.format(self.other),
             self.twin
-        )
+        )?;
+        if self.is_after_faults {
+            write!(f, " after the same faults")?;
+        }
+        Ok(())
     }
 }

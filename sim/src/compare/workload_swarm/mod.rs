@@ -1,7 +1,7 @@
 //! Twin runs, which judge what no exact invariant can, and the workload search, which draws their scenarios from seeds.
 //!
 //! Covey *loses* if its clients fare clearly worse than those of a [`Twin`]. A single run is noisy, so a loss only
-//! counts if it persists in the mean of several reruns with other traffic. Each seed is rendered as a scenario file, so
+//! counts if it persists in several reruns with other traffic, by more than their spread. Each seed is rendered as a scenario file, so
 //! any loss can be saved and reproduced.
 //!
 //! The results also test invariant I13: enabling KV events must not lower the cache hit rate by more than 1 %.
@@ -18,7 +18,8 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::{Method, Period, Results, RunError, measure};
+use super::run::SeedResults;
+use super::{Method, MethodResults, Period, Results, RunError, measure};
 use crate::scenario::Plan;
 use crate::scenario::file::{Overrides, Scenario, to_toml};
 use template::ScenarioTemplate;
@@ -61,13 +62,32 @@ impl TwinRun {
                 continue;
             };
 
-            let mut twin_run = Self::new(twin, &pair, 0..=0, &mut runs)?;
-            if twin_run.loss().is_some() {
-                twin_run = Self::new(twin, &pair, 1..=Self::RERUNS, &mut runs)?;
+            let mut twin_run = Self::confirmed(twin, &pair, &mut runs)?;
+
+            // A fault can leave a backlog that no load balancer clears in time.
+            let balancer = Twin::Method(Method::LeastConnections);
+            if twin == Twin::NoFault
+                && twin_run.loss().is_some()
+                && let Some(pair) = balancer.pair(&pair[0])
+            {
+                twin_run = Self::new(balancer, &pair, 1..=Self::RERUNS, &mut runs)?;
+                twin_run.twin = twin;
+                for gap in &mut twin_run.gaps {
+                    gap.is_after_faults = true;
+                }
             }
             twin_runs.push(twin_run);
         }
         Ok(twin_runs)
+    }
+
+    /// Compares a pair with the scenario's own seed, and in the reruns if Covey loses there.
+    fn confirmed(twin: Twin, pair: &[Scenario; 2], runs: &mut Runs) -> Result<Self, RunError> {
+        let first = Self::new(twin, pair, 0..=0, runs)?;
+        if first.loss().is_none() {
+            return Ok(first);
+        }
+        Self::new(twin, pair, 1..=Self::RERUNS, runs)
     }
 
     fn new(
@@ -77,13 +97,13 @@ impl TwinRun {
         runs: &mut Runs,
     ) -> Result<Self, RunError> {
         let is_rerun = *seed_indices.start() > 0;
-        let covey = runs.mean(scenario, seed_indices.clone())?;
-        let other = runs.mean(twin_scenario, seed_indices)?;
+        let covey = runs.with_seeds(scenario, seed_indices.clone())?;
+        let other = runs.with_seeds(twin_scenario, seed_indices)?;
 
         Ok(Self {
             twin,
-            covey: covey.whole,
-            other: other.whole,
+            covey: covey.mean.whole,
+            other: other.mean.whole,
             is_rerun,
             gaps: Gap::all(scenario, twin, [&covey, &other]),
         })
@@ -115,19 +135,23 @@ impl TwinRun {
 struct Runs(Vec<(Scenario, Results)>);
 
 impl Runs {
-    /// Returns a scenario's mean results over some seeds.
-    fn mean(
+    /// Returns a scenario's results with some seeds.
+    fn with_seeds(
         &mut self,
         scenario: &Scenario,
         seed_indices: RangeInclusive<u64>,
-    ) -> Result<Results, RunError> {
-        let mut all_results = Vec::new();
+    ) -> Result<MethodResults, RunError> {
+        let mut runs = Vec::new();
         for index in seed_indices {
             let mut scenario = scenario.clone();
-            scenario.plan.seed = scenario.plan.seed.wrapping_add(index);
-            all_results.push(self.results(scenario)?);
+            let seed = scenario.plan.seed.wrapping_add(index);
+            scenario.plan.seed = seed;
+            runs.push(SeedResults {
+                seed,
+                results: self.results(scenario)?,
+            });
         }
-        Ok(Results::mean(&all_results.iter().collect::<Vec<_>>()))
+        Ok(MethodResults::new(method_of(&scenario.plan), runs))
     }
 
     fn results(&mut self, scenario: Scenario) -> Result<Results, RunError> {
@@ -137,11 +161,7 @@ impl Runs {
 
         let plan = &scenario.plan;
         let results = measure(&scenario, plan.clone(), |_| {}).map_err(|violation| RunError {
-            method: plan
-                .serving
-                .as_ref()
-                .map(|serving| serving.method)
-                .unwrap_or_default(),
+            method: method_of(plan),
             seed: plan.seed,
             violation,
         })?;
@@ -202,6 +222,11 @@ impl RandomScenario {
     pub fn scenario(&self) -> Scenario {
         parse(&self.toml)
     }
+}
+
+fn method_of(plan: &Plan) -> Method {
+    let serving = plan.serving.as_ref();
+    serving.map(|serving| serving.method).unwrap_or_default()
 }
 
 fn parse(toml: &str) -> Scenario {

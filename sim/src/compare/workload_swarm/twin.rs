@@ -26,7 +26,8 @@ const MEASURED_MS_MIN: u64 = 20_000;
 pub enum Twin {
     /// A single gateway serves all clients (I16). Both runs keep the workers' faults, and Covey's keeps its wrong clocks.
     OneGateway,
-    /// No fault happens (I19). Only the time after Covey has recovered from its last fault is compared.
+    /// No fault happens (I19). Only the time after Covey has recovered from its last fault is compared. A loss counts
+    /// only if least connections, with the same faults, does better in that time too.
     NoFault,
     /// Each zone's gateways list only their own workers (I21). Only workloads that then meet their SLO are compared.
     SeparateZones,
