@@ -125,8 +125,7 @@ impl Fleet {
             fleet.wait_until_ready(gateway, active_urls).await?;
         }
 
-        let target_urls = if setup.method == Method::StickTable {
-            // The clients balance the load themselves and connect directly to the engines.
+        let target_urls = if setup.method.is_in_clients() {
             active_urls.to_vec()
         } else if let Some(envoys) = setup.envoys {
             fleet.start_envoys(envoys).await?;

@@ -64,6 +64,8 @@ pub enum BalancingPolicy {
     RandomPerSession,
     /// Each conversation is pinned to the target that had the fewest in-flight requests when it started.
     StickTable,
+    /// Each request goes to the target with the fewest in-flight requests.
+    LeastConnections,
 }
 
 /// What clients send, and when. All routing methods in a comparison get the same load.
@@ -140,9 +142,10 @@ impl Targets {
         self.stopped[gateway].load(Ordering::SeqCst)
     }
 
-    /// Returns the target with the fewest in-flight requests. Ties are broken round-robin, as in HAProxy's `leastconn`.
-    fn least_connections(&self, session: usize) -> usize {
-        self.rotated_from(session)
+    /// Returns the target with the fewest in-flight requests. Of equal ones, it takes the next from `first`, so that
+    /// callers can break ties round-robin, as HAProxy's `leastconn` does.
+    fn least_connections(&self, first: usize) -> usize {
+        self.rotated_from(first)
             .min_by_key(|target| self.in_flight[*target].load(Ordering::SeqCst))
             .unwrap_or_default()
     }
@@ -241,7 +244,11 @@ impl LoadGenerator<'_> {
             }
             sleep_until(due).await;
 
-            if turn_index == 0 || self.balance == BalancingPolicy::Random {
+            let is_pinned = matches!(
+                self.balance,
+                BalancingPolicy::RandomPerSession | BalancingPolicy::StickTable
+            );
+            if turn_index == 0 || !is_pinned {
                 gateway = self.select(session.index, turn_index);
             }
             self.targets.in_flight[gateway].fetch_add(1, Ordering::SeqCst);
@@ -254,12 +261,14 @@ impl LoadGenerator<'_> {
 
     /// Chooses the target for a request.
     fn select(&self, session: usize, turn: usize) -> usize {
+        let random = || {
+            Random::new(self.load.seed, &format!("gateway {session} {turn}"))
+                .index(self.targets.urls.len())
+        };
         match self.balance {
             BalancingPolicy::StickTable => self.targets.least_connections(session),
-            BalancingPolicy::Random | BalancingPolicy::RandomPerSession => {
-                Random::new(self.load.seed, &format!("gateway {session} {turn}"))
-                    .index(self.targets.urls.len())
-            }
+            BalancingPolicy::LeastConnections => self.targets.least_connections(random()),
+            BalancingPolicy::Random | BalancingPolicy::RandomPerSession => random(),
         }
     }
 

@@ -33,6 +33,8 @@ pub enum Method {
     /// Least connections with session affinity. Like `haproxy`, but implemented in the clients, so it needs no proxy
     /// and adds no latency
     StickTable,
+    /// Least connections without session affinity, also implemented in the clients
+    LeastConnections,
     /// One vllm-router with its cache-aware policy
     VllmRouter,
     /// One vllm-router that pins each session to the least-loaded engine
@@ -69,6 +71,7 @@ impl Method {
             Self::Sticky => "sticky",
             Self::RoundRobin => "round-robin",
             Self::StickTable => "stick table",
+            Self::LeastConnections => "least connections",
             Self::VllmRouter => "vllm-router",
             Self::SglangRouter => "sglang-router",
             Self::VllmSessions => "vllm-sessions",
@@ -98,6 +101,11 @@ impl Method {
         )
     }
 
+    /// Returns whether the clients balance the load themselves, and connect directly to the engines.
+    pub(crate) const fn is_in_clients(self) -> bool {
+        matches!(self, Self::StickTable | Self::LeastConnections)
+    }
+
     /// Returns whether the program is sglang-router or its successor SMG.
     pub const fn is_sglang(self) -> bool {
         matches!(
@@ -120,6 +128,8 @@ impl Method {
     pub fn balance(self) -> BalancingPolicy {
         if self == Self::StickTable {
             BalancingPolicy::StickTable
+        } else if self == Self::LeastConnections {
+            BalancingPolicy::LeastConnections
         } else if matches!(self, Self::Sticky | Self::VllmAdmission) {
             BalancingPolicy::RandomPerSession
         } else {
@@ -139,6 +149,7 @@ impl Method {
             | Self::Sticky
             | Self::RoundRobin
             | Self::StickTable
+            | Self::LeastConnections
             | Self::VllmRouter
             | Self::SglangRouter
             | Self::Smg
@@ -174,7 +185,7 @@ impl Method {
                 );
                 Ok(program)
             }
-            Self::StickTable => bail!("the stick table method has no executable"),
+            Self::StickTable | Self::LeastConnections => bail!("the clients implement this method"),
             Self::Nginx => {
                 on_path("nginx").context("nginx is not installed; run `make cpu` to install it")
             }
@@ -252,7 +263,7 @@ pub fn installed(methods: &[Method], options: &Options) -> Vec<Method> {
     let mut installed = Vec::new();
     for &method in methods {
         // Covey is never skipped. If its binary is missing, starting the fleet fails.
-        let is_third_party = !method.runs_covey() && method != Method::StickTable;
+        let is_third_party = !method.runs_covey() && !method.is_in_clients();
         if is_third_party && let Err(error) = method.program(options) {
             eprintln!("SKIPPED: {error:#}");
         } else {

@@ -69,9 +69,9 @@ impl<'a> Setup<'a> {
         }
     }
 
-    /// Returns how many gateways to start. The stick table needs none, because the clients implement it.
+    /// Returns how many gateways to start. A method that the clients implement needs none.
     pub const fn gateways(&self) -> usize {
-        if matches!(self.method, Method::StickTable) {
+        if self.method.is_in_clients() {
             0
         } else if self.method.is_single_instance() {
             1
