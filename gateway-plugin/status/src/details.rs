@@ -293,6 +293,9 @@ pub struct PoolDetails {
     /// The percentage of the KV caches that live conversations occupy. `None` if admission control does not measure it.
     #[serde(default)]
     pub working_set_percent: Option<u64>,
+    /// Whether admission control is on for the model.
+    #[serde(default)]
+    pub has_admission_control: bool,
     /// Whether the gateway has a tokenizer for the model.
     pub tokenizer: bool,
     /// The block size used for cache lookups, if known.
@@ -331,6 +334,7 @@ impl PoolDetails {
                 working_set_percent: router
                     .working_set_ratio(pool)
                     .map(|fraction| (fraction * 100.0).round() as u64),
+                has_admission_control: !is_admission_control_off(&router.config(), pool.name()),
                 tokenizer: pool.tokenizer().is_some(),
                 block_tokens: pool.token_keyspace().map(|keyspace| keyspace.block_units),
                 flag: router.config().tokens.block_tokens,

@@ -51,3 +51,30 @@ pub const fn sync_state(phase: Phase) -> &'static str {
         Phase::Dirty => "syncing",
     }
 }
+
+/// Returns `false` for control characters and for invisible formatting characters, such as zero-width spaces.
+#[must_use]
+pub fn is_printable(c: char) -> bool {
+    let is_invisible = matches!(
+        c,
+        '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}'
+    );
+    !(c.is_control() || is_invisible)
+}
+
+/// Replaces unprintable characters with JSON's escapes, so that a terminal shows them instead of obeying them.
+#[must_use]
+pub fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_printable(c) {
+            escaped.push(c);
+            continue;
+        }
+        for unit in c.encode_utf16(&mut [0; 2]) {
+            escaped.push_str(&format!("\\u{unit:04x}"));
+        }
+    }
+    escaped
+}

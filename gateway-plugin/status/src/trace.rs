@@ -37,6 +37,39 @@ pub struct Header {
     pub started_unix_ms: u64,
     /// The names of the recorded gateways.
     pub gateways: Vec<String>,
+    /// The fleet when recording started. Files from 0.1.0 lack it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fleet: Option<Fleet>,
+}
+
+/// How the recorded gateways route, and to which workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fleet {
+    /// Whether the gateways route with the mesh.
+    pub has_mesh: bool,
+    /// The setting `policy`.
+    pub policy: String,
+    /// The workers that are in service.
+    pub workers: Vec<WorkerGroup>,
+}
+
+/// Workers that are alike.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkerGroup {
+    /// The base model, or `None` if the workers have not responded yet.
+    pub model: Option<String>,
+    /// The stage of a request that they handle: `both`, `prefill`, `decode` or `encode`.
+    pub role: String,
+    /// Each worker's KV cache size, if known.
+    pub cache_tokens: Option<u64>,
+    /// How many requests each worker can run concurrently, if known.
+    pub slots: Option<u32>,
+    /// Whether admission control is on for the model.
+    pub has_admission_control: bool,
+    /// The number of workers.
+    pub count: usize,
 }
 
 /// A text generation request. Unknown values are omitted from the JSON.
@@ -70,9 +103,15 @@ pub struct TracedRequest {
     /// How many prompt tokens the worker reported as cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cached_tokens: Option<u64>,
+    /// How many prompt tokens the gateway expected to be cached, if the worker did not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub predicted_tokens: Option<u64>,
     /// The time to first token, for a streaming request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttft_us: Option<u64>,
+    /// The time from the arrival to the end of the response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub duration_us: Option<u64>,
     /// The prompt length in blocks, including a fraction for the last, partial block.
     pub prompt_blocks: f64,
     /// The last block of the prefix that this request shares with an earlier line.

@@ -24,6 +24,8 @@ pub(super) struct Convergence {
     target: Option<Target>,
     /// The time to converge in seconds, or why the mesh has not converged yet.
     pub(super) time_s: Result<f64, Obstacle>,
+    /// For how much of that time some link had no spare bandwidth.
+    pub(super) bandwidth_bound_us: u64,
 }
 
 /// Why the mesh has not converged.
@@ -45,6 +47,7 @@ impl Convergence {
             awaits_shutdowns: false,
             target: None,
             time_s: Err(Obstacle::RunEnded),
+            bandwidth_bound_us: 0,
         }
     }
 
@@ -53,6 +56,13 @@ impl Convergence {
         let mut convergence = Self::new(end_us);
         convergence.awaits_shutdowns = true;
         convergence
+    }
+
+    /// Records that some link has had no spare bandwidth for `elapsed_us` before `now_us`.
+    pub(super) const fn record_full_link(&mut self, now_us: u64, elapsed_us: u64) {
+        if self.time_s.is_err() && now_us > self.end_us {
+            self.bandwidth_bound_us += elapsed_us;
+        }
     }
 
     /// Checks whether the mesh has converged. The first call after the fault determines the state to reach.

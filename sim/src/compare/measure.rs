@@ -27,7 +27,7 @@ use super::simulation::{Simulation, TICK_US, next_tick_us};
 use super::{CheckResults, ScalingResults};
 use crate::check::trace::Collector;
 use crate::scenario::Plan;
-use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, Scenario, to_file_seconds};
+use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, START_MS, Scenario, to_file_seconds};
 use crate::workload::{Arrivals, Traffic};
 use crate::world::{Checks, Process, RunOptions, Served, World};
 
@@ -122,6 +122,12 @@ impl<'a> Run<'a> {
         }
 
         let measured_us = to_us(&shifted(&scenario.measured_ms));
+        let mut unsettled = history.unsettled(simulation.world.served());
+        if !is_automatic && scenario.measured_ms.start == START_MS {
+            // Without a warm-up, nothing was meant to settle.
+            unsettled.fill(None);
+        }
+
         let faults_us: Vec<_> = faults.iter().map(|fault| to_us(&fault.during_ms)).collect();
         Some(Self {
             scenario,
@@ -130,7 +136,7 @@ impl<'a> Run<'a> {
             peak_memory_bytes: BASE_BYTES,
             measured_us,
             faults,
-            unsettled: history.unsettled(simulation.world.served()),
+            unsettled,
             history,
             simulation,
         })
@@ -150,6 +156,7 @@ impl<'a> Run<'a> {
         if let Some(observer) = &self.mesh {
             for (index, fault) in results.faults.iter_mut().enumerate() {
                 fault.converge_s = observer.converge_s(index);
+                fault.bandwidth_bound_s = observer.bandwidth_bound_s(index);
             }
             results.mesh = observer.results(&mut self.simulation.world);
             results.gateway = Some(GatewayCost {
@@ -316,6 +323,11 @@ impl<'a> Run<'a> {
                 .collect(),
             groups,
             warmup_s: to_file_seconds(self.measured_us.start / 1_000),
+            warmup_requests: self
+                .world()
+                .served()
+                .partition_point(|request| request.arrived_us < self.measured_us.start)
+                as f64,
             measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
             over_time: self.time_series(whole.requests as usize),
             autoscaling: self.scaling_results(),
@@ -455,6 +467,7 @@ impl<'a> Run<'a> {
             name: fault.name.clone(),
             overrun_s: (fault.during_ms.end - scheduled_end_ms) as f64 / 1e3,
             converge_s: None,
+            bandwidth_bound_s: 0.0,
             restarted_cache_hit_rate: self.restarted_cache_hit_rate(fault),
             during: self.period_with_failures(&[to_us(&fault.during_ms)], None, &counts_failure),
         }

@@ -118,9 +118,12 @@ impl MeshObserver {
         self.observed_us += elapsed_us;
 
         match world.congestion() {
-            Congestion::None => {}
+            Congestion::None => return,
             Congestion::CatchingUp => self.catching_up_us += elapsed_us,
             Congestion::Saturated => self.saturated_us += elapsed_us,
+        }
+        for (_, convergence) in &mut self.faults {
+            convergence.record_full_link(world.now_us(), elapsed_us);
         }
     }
 
@@ -155,6 +158,12 @@ impl MeshObserver {
     pub(super) fn converge_s(&self, fault: usize) -> Option<f64> {
         let (_, convergence) = &self.faults[fault];
         convergence.time_s.ok()
+    }
+
+    /// Returns for how many seconds the bandwidth limited the convergence after a fault.
+    pub(super) fn bandwidth_bound_s(&self, fault: usize) -> f64 {
+        let (_, convergence) = &self.faults[fault];
+        convergence.bandwidth_bound_us as f64 / 1e6
     }
 
     fn sample(&mut self, world: &mut World) {

@@ -32,6 +32,8 @@ pub struct Results {
     pub groups: Vec<GroupResults>,
     /// Warm-up duration in seconds.
     pub warmup_s: f64,
+    /// The number of requests that arrived during the warm-up, and are therefore not measured.
+    pub warmup_requests: f64,
     /// Measurement duration in seconds.
     pub measured_s: f64,
     /// A time series for charts: each time bucket's midpoint in seconds, and its results. Empty in a mean.
@@ -79,6 +81,7 @@ impl Results {
                 .map(|index| mean_group(runs, index))
                 .collect(),
             warmup_s: mean(runs.iter().map(|run| run.warmup_s)).unwrap_or_default(),
+            warmup_requests: mean(runs.iter().map(|run| run.warmup_requests)).unwrap_or_default(),
             measured_s: mean(runs.iter().map(|run| run.measured_s)).unwrap_or_default(),
             over_time: Vec::new(),
             gateway: mean_gateway_cost(runs),
@@ -207,6 +210,8 @@ pub struct FaultResults {
     pub overrun_s: f64,
     /// Seconds from the end of the fault until the mesh converged. `None` without a mesh, or if it did not converge.
     pub converge_s: Option<f64>,
+    /// For how many of those seconds some link had no spare bandwidth.
+    pub bandwidth_bound_s: f64,
     /// The cache hit rate at the gateways that the fault stopped, in the first 5 s after the fault.
     pub restarted_cache_hit_rate: Option<f64>,
     /// The requests during the fault.
@@ -591,6 +596,8 @@ fn mean_fault(runs: &[&Results], index: usize) -> FaultResults {
         name: runs[0].faults[index].name.clone(),
         overrun_s: mean(runs.iter().map(|run| run.faults[index].overrun_s)).unwrap_or(0.0),
         converge_s: mean_if_complete(runs, |run| run.faults[index].converge_s),
+        bandwidth_bound_s: mean(runs.iter().map(|run| run.faults[index].bandwidth_bound_s))
+            .unwrap_or(0.0),
         restarted_cache_hit_rate: mean(
             runs.iter()
                 .filter_map(|run| run.faults[index].restarted_cache_hit_rate),

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::measure::{InvariantError, measure};
 use super::results::Results;
 use super::{CheckResults, Method};
-use crate::scenario::file::{Scenario, Verdict};
+use crate::scenario::file::{Expectation, Scenario, Verdict};
 use crate::world::World;
 
 /// All results of a scenario.
@@ -17,7 +17,7 @@ use crate::world::World;
 pub struct Comparison {
     /// Results per method, in file order.
     pub methods: Vec<MethodResults>,
-    /// Whether the first method's mean results meet each expectation.
+    /// Whether the first method meets each expectation.
     pub expectations: Vec<Verdict>,
 }
 
@@ -70,6 +70,24 @@ impl MethodResults {
         let mean = Results::mean(&runs.iter().map(|run| &run.results).collect::<Vec<_>>());
         Self { method, mean, runs }
     }
+
+    /// Evaluates an expectation for the mean, or for the worst seed if it limits a worst case.
+    fn judge(&self, expectation: &Expectation) -> Verdict {
+        if !expectation.applies_to_every_seed() {
+            return expectation.judge(self.mean.value(expectation));
+        }
+
+        let verdicts = self.runs.iter().map(|run| Verdict {
+            seed: Some(run.seed),
+            ..expectation.judge(run.results.value(expectation))
+        });
+        let value = |verdict: &Verdict| verdict.result.unwrap_or(f64::INFINITY);
+        let worst = verdicts.max_by(|left, right| {
+            let by_outcome = right.is_met.cmp(&left.is_met);
+            by_outcome.then(value(left).total_cmp(&value(right)))
+        });
+        worst.expect("a method should have at least one run")
+    }
 }
 
 /// One run.
@@ -111,10 +129,10 @@ pub fn compare(
         methods.push(MethodResults::new(method, runs));
     }
 
-    let verdicts = scenario.expectations.iter().map(|expectation| {
-        let result = methods[0].mean.value(expectation);
-        expectation.judge(result)
-    });
+    let verdicts = scenario
+        .expectations
+        .iter()
+        .map(|expectation| methods[0].judge(expectation));
     Ok(Comparison {
         expectations: verdicts.collect(),
         methods,

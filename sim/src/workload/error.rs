@@ -12,7 +12,7 @@ use super::generate::TOKENS_MAX;
 pub(super) const LINE_MIB_MAX: usize = 32;
 
 /// Help text for a file in an unrecognized format.
-const FORMATS: &str = "a trace has one JSON object on each line, plain or compressed with zstd or gzip: \
+const FORMATS: &str = "a trace has one JSON object on each line or an array of them, plain or compressed with zstd or gzip: \
     OpenAI-style request bodies with a `timestamp`, LiteLLM's standard logging payload, the output of `covey trace`, or \
     requests in Mooncake's format with `timestamp` (ms), `input_length`, `output_length` and `hash_ids`. \
     It can also be a CSV file with a header such as `timestamp,prompt_tokens,output_tokens`, \
@@ -64,6 +64,26 @@ pub(super) enum TraceProblem {
     #[error("no line has a request to replay: {reasons}; {FORMATS}")]
     NoUsableLines { reasons: String },
     #[error(
+        "{bad} of {total} requests cannot be read, so the rest would give a wrong result ({details}); correct or remove them"
+    )]
+    TooManyBadLines {
+        bad: usize,
+        total: usize,
+        details: String,
+    },
+    #[error(
+        "line {line}: the date could have the day or the month first, and no other date settles it; write the year first, as in 2026-03-04"
+    )]
+    AmbiguousDate { line: usize },
+    #[error(
+        "line {line}: a number such as 2.000 could have a decimal mark or a thousands separator, and no other number settles it; save the file without either"
+    )]
+    AmbiguousNumber { line: usize },
+    #[error(
+        "timestamps such as {first} look like a spreadsheet's serial dates, which count days, but could be seconds; name the column `timestamp_days` or `timestamp_s`"
+    )]
+    SerialDates { first: f64 },
+    #[error(
         "the CSV header has no column for the {content}; start the file with a line such as \
          `timestamp,prompt_tokens,output_tokens`. The column can be named {}",
         names.join(", ")
@@ -78,7 +98,7 @@ pub(super) enum TraceProblem {
         "no request is for the model {selected:?}; set `trace_model` to a model in the log ({models})"
     )]
     UnknownModel { selected: String, models: String },
-    #[error("`trace_model` applies only to request logs and CSV traces; remove the key")]
+    #[error("`trace_model` needs a format that names its models; remove the key")]
     ModelNotSelectable,
     #[error("the file is empty")]
     Empty,
@@ -90,6 +110,10 @@ pub(super) enum TraceProblem {
         "format version {found} is from a later release, and this one reads up to version {VERSION}; upgrade Covey"
     )]
     LaterVersion { found: u32 },
+    #[error("a field in the `covey_trace` header has the wrong type")]
+    InvalidHeader,
+    #[error("line {line}: a quote is not closed, so the rows after it would be lost")]
+    UnclosedQuote { line: usize },
     #[error("the `covey_trace` header has no `version`")]
     NoVersion,
     #[error(

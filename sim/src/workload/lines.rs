@@ -1,9 +1,10 @@
-//! Reads JSON Lines files, either plain or compressed with Zstandard or gzip.
+//! Opens files that may be compressed with Zstandard or gzip, and reads them line by line.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read as _};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::bufread::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 
@@ -12,47 +13,34 @@ use super::error::{LINE_MIB_MAX, TraceError, TraceProblem};
 /// The magic number at the start of a Zstandard file.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// Some Windows tools write this at the start of a UTF-8 file.
-pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Some Windows tools write this at the start of a UTF-8 file, so it can start any line of concatenated files.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const LINE_BYTES_MAX: usize = LINE_MIB_MAX << 20;
+/// How much of a file is searched to recognize its format.
+const HEAD_BYTES: u64 = 16 * 1024;
 
 /// A streaming reader that parses one line at a time and skips blank lines.
-pub(crate) struct Lines<'a> {
-    pub(super) path: &'a Path,
-    reader: Box<dyn BufRead>,
+pub(super) struct Lines<'a, R> {
+    path: &'a Path,
+    reader: R,
     line: Vec<u8>,
     /// The current line's number, starting from 1.
     pub(super) line_number: usize,
-    /// The number of uncompressed bytes consumed so far.
-    pub(super) bytes_read: u64,
-    /// Whether the next call to [`Self::advance`] stays on the current line.
-    is_put_back: bool,
-    /// Whether the last line was cut off, for example because the recorder was killed. Such a line is skipped.
-    pub(super) is_truncated: bool,
 }
 
-impl<'a> Lines<'a> {
-    pub(super) fn open(path: &'a Path) -> Result<Self, TraceError> {
-        let reader = open_decompressed(path)
-            .map_err(|error| TraceError::new(path, TraceProblem::Io(error)))?;
-        Ok(Self::new(path, reader))
-    }
-
+impl<'a, R: BufRead> Lines<'a, R> {
     /// Reads from `reader`, which has the decompressed content of the file at `path`.
-    pub(super) fn new(path: &'a Path, reader: Box<dyn BufRead>) -> Self {
+    pub(super) const fn new(path: &'a Path, reader: R) -> Self {
         Self {
             path,
             reader,
             line: Vec::new(),
             line_number: 0,
-            bytes_read: 0,
-            is_put_back: false,
-            is_truncated: false,
         }
     }
 
     /// Parses the next non-blank line. Returns `None` at the end of the file, or if the last line is cut off.
-    pub(super) fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TraceError> {
+    fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TraceError> {
         if !self.advance()? {
             return Ok(None);
         }
@@ -62,20 +50,13 @@ impl<'a> Lines<'a> {
 
         match serde_json::from_slice(line) {
             Ok(value) => Ok(Some(value)),
-            Err(error) if error.is_eof() && !self.line.ends_with(b"\n") => {
-                self.is_truncated = true;
-                Ok(None)
-            }
+            Err(error) if error.is_eof() && !self.line.ends_with(b"\n") => Ok(None),
             Err(error) => Err(self.line_error(TraceProblem::Json(error))),
         }
     }
 
     /// Moves to the next non-blank line. Returns `false` at the end of the file.
     pub(super) fn advance(&mut self) -> Result<bool, TraceError> {
-        if std::mem::take(&mut self.is_put_back) {
-            return Ok(true);
-        }
-
         loop {
             self.read_line()
                 .map_err(|error| self.file_error(TraceProblem::Io(error)))?;
@@ -97,27 +78,17 @@ impl<'a> Lines<'a> {
         (self.line.len() <= LINE_BYTES_MAX).then(|| line.trim_ascii_end())
     }
 
-    /// Makes the next read return the current line again.
-    pub(super) const fn put_back(&mut self) {
-        self.is_put_back = true;
-    }
-
-    /// Returns everything after the current line, for another parser. The last line always ends with a line feed.
-    pub(super) fn remainder(&mut self) -> impl io::Read {
-        self.reader.by_ref().chain(&b"\n"[..])
-    }
-
     /// Reads one line, and discards whatever exceeds the size limit.
     fn read_line(&mut self) -> io::Result<()> {
         self.line.clear();
         self.line_number += 1;
 
         let mut limited = self.reader.by_ref().take(LINE_BYTES_MAX as u64 + 1);
-        let mut bytes = limited.read_until(b'\n', &mut self.line)?;
-        if bytes > LINE_BYTES_MAX && !self.line.ends_with(b"\n") {
-            bytes += self.reader.skip_until(b'\n')?;
+        if limited.read_until(b'\n', &mut self.line)? > LINE_BYTES_MAX
+            && !self.line.ends_with(b"\n")
+        {
+            self.reader.skip_until(b'\n')?;
         }
-        self.bytes_read += bytes as u64;
         Ok(())
     }
 
@@ -130,14 +101,16 @@ impl<'a> Lines<'a> {
     }
 
     /// Creates an error that concerns the whole file.
-    pub(super) fn file_error(&self, problem: TraceProblem) -> TraceError {
+    fn file_error(&self, problem: TraceProblem) -> TraceError {
         TraceError::new(self.path, problem)
     }
 }
 
 /// Parses every line in a file as a `T`.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, TraceError> {
-    let mut lines = Lines::open(path)?;
+    let opened = open_decompressed(path).and_then(peek);
+    let (_, content) = opened.map_err(|error| TraceError::new(path, TraceProblem::Io(error)))?;
+    let mut lines = Lines::new(path, content);
     std::iter::from_fn(|| lines.read().transpose()).collect()
 }
 
@@ -151,6 +124,26 @@ pub(super) fn open_decompressed(path: &Path) -> io::Result<Box<dyn BufRead>> {
         return Ok(Box::new(BufReader::new(MultiGzDecoder::new(file))));
     }
     Ok(Box::new(file))
+}
+
+/// Returns the first bytes of `content`, and a reader for all of it. UTF-16 with a byte order mark becomes UTF-8.
+pub(super) fn peek<R: Read>(content: R) -> io::Result<(Vec<u8>, BufReader<impl Read>)> {
+    let mut content = DecodeReaderBytesBuilder::new()
+        .utf8_passthru(true)
+        .strip_bom(true)
+        .build(content);
+
+    // If a compressed file is cut off, the reader reports that again after the bytes that it has.
+    let mut head = Vec::new();
+    if let Err(error) = content.by_ref().take(HEAD_BYTES).read_to_end(&mut head)
+        && (error.kind() != io::ErrorKind::UnexpectedEof || head.is_empty())
+    {
+        return Err(error);
+    }
+    Ok((
+        head.clone(),
+        BufReader::new(Cursor::new(head).chain(content)),
+    ))
 }
 
 #[cfg(test)]

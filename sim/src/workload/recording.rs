@@ -41,12 +41,12 @@ pub struct Recording {
 
 /// One recorded request.
 #[derive(Deserialize)]
-pub(super) struct Line {
+struct Line {
     /// Time of the request in microseconds. Only differences are used.
-    pub(super) timestamp: f64,
-    pub(super) input: String,
-    pub(super) output: String,
-    pub(super) session_id: String,
+    timestamp: f64,
+    input: String,
+    output: String,
+    session_id: String,
 }
 
 impl Recording {

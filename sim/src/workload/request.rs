@@ -5,7 +5,7 @@ use std::sync::Arc;
 use covey_engine::{BlockIds, Job};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::ChatTurn;
+use super::{ChatTurn, RecordedGateway};
 
 /// Recorded requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +28,8 @@ pub struct ClientRequest {
     pub shared_tokens: Option<u32>,
     /// The session ID, if the client sends one.
     pub session: Option<u64>,
+    /// The gateway that received the request in a recording.
+    pub gateway: Option<RecordedGateway>,
     /// Whether the request continues an earlier conversation.
     pub is_followup: bool,
     /// The tenant's ID.

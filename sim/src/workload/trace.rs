@@ -1,44 +1,46 @@
 //! Loads a trace: recorded requests for the simulator to replay.
 //!
-//! The format is detected from the start of the file. Each submodule converts one format to requests with block IDs.
+//! Every trace takes the same path. One of the [`formats`] turns bytes into an [`entry`] per request. [`entries`] then
+//! chooses and times them, and [`replay`] links their turns and gives them block IDs. Only WEKA's sessions skip these
+//! steps, because they state their conversations and have no arrival times.
 
-mod covey;
-mod log;
-mod mooncake;
+mod conversations;
+mod entries;
+mod entry;
+mod formats;
+mod prefix_tree;
+mod replay;
+mod skipped;
 #[cfg(test)]
 mod tests;
-mod text;
-mod weka;
 
-use std::collections::{HashMap, HashSet};
-use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use self::conversations::Conversations;
+use self::entries::Entries;
+use self::formats::weka;
 use super::error::{TraceError, TraceProblem};
-use super::generate::TOKENS_MAX;
-use super::lines::{Lines, open_decompressed};
-use super::{ClientRequest, Requests};
+use super::lines::{open_decompressed, peek};
+use super::{ClientRequest, RecordedFleet, Requests};
 use crate::kernel::Random;
 
 /// The period over which sessions without start times are spread, which gives each seed its own order.
 const UNKNOWN_START_US_MAX: u64 = 1_000_000;
 
 /// Recorded requests, grouped into sessions. A trace serializes as its path, and deserializing it reads the file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "SavedTrace", into = "SavedTrace")]
 pub struct Trace {
     path: PathBuf,
     /// See [`ReadOptions::model`].
     model: Option<String>,
-    requests: Arc<Requests>,
-    /// Each session's request indices. A request without a session ID forms a session by itself.
-    sessions: Arc<[Vec<usize>]>,
+    conversations: Arc<Conversations>,
     warnings: Vec<String>,
     start_times: StartTimes,
+    fleet: Option<Arc<RecordedFleet>>,
 }
 
 /// What a trace records about when its sessions started.
@@ -53,7 +55,7 @@ enum StartTimes {
 }
 
 impl Trace {
-    /// Reads a request log, `covey trace` output, a Mooncake or CSV trace, recorded prompt texts, or WEKA's sessions.
+    /// Reads a request log, `covey trace` output, a Mooncake or CSV trace, or WEKA's sessions.
     /// The file may be compressed with zstd or gzip. WEKA's sessions can also be a folder or a tar archive.
     ///
     /// # Errors
@@ -64,26 +66,73 @@ impl Trace {
 
     /// Like [`Self::read`], with options for request logs.
     pub(crate) fn read_with(path: &Path, options: ReadOptions<'_>) -> Result<Self, TraceError> {
-        let mut warnings = Vec::new();
-        let (mut requests, start_times) = if path.is_dir() {
-            let requests = weka::read_folder(path, options, &mut warnings)?;
-            (requests, StartTimes::Unknown)
-        } else {
-            read_file(path, options, &mut warnings)?
-        };
-        if requests.list.is_empty() {
-            return Err(TraceError::new(path, TraceProblem::NoRequests));
-        }
-
-        normalize_times(&mut requests.list);
-        Ok(Self {
-            sessions: group_by_session(&mut requests.list).into(),
+        let in_file = |problem| TraceError::new(path, problem);
+        let mut trace = Self {
             path: path.to_owned(),
             model: options.model.map(str::to_owned),
-            requests: Arc::new(requests),
-            warnings,
-            start_times,
-        })
+            conversations: Arc::default(),
+            warnings: Vec::new(),
+            start_times: StartTimes::Unknown,
+            fleet: None,
+        };
+
+        let conversations = if path.is_dir() {
+            weka::read_folder(path, options, &mut trace.warnings)?
+        } else {
+            let opened = open_decompressed(path).and_then(peek);
+            let (head, content) = opened.map_err(|error| in_file(TraceProblem::Io(error)))?;
+            if head.trim_ascii().is_empty() {
+                return Err(in_file(TraceProblem::Empty));
+            }
+
+            if weka::is_recognized(&head) {
+                weka::read_file(path, &head, content, options, &mut trace.warnings)?
+            } else {
+                let entries = formats::read(path, &head, content, options)?;
+                trace.convert(entries, options).map_err(in_file)?
+            }
+        };
+
+        if conversations.requests.list.is_empty() {
+            return Err(in_file(TraceProblem::NoRequests));
+        }
+        trace.conversations = Arc::new(conversations);
+        Ok(trace)
+    }
+
+    /// Applies the steps that all formats with arrival times share.
+    fn convert(
+        &mut self,
+        mut entries: Entries,
+        options: ReadOptions<'_>,
+    ) -> Result<Conversations, TraceProblem> {
+        entries.resolve_times()?;
+        self.warnings = entries.skipped.report(entries.list.len())?;
+        if let Some(summary) = self
+            .warnings
+            .first()
+            .filter(|text| text.starts_with("skipped"))
+        {
+            options.report(&format!("warning: {}: {summary}", self.path.display()));
+        }
+
+        let model = entries.select_model(options.model)?;
+        entries.schedule();
+
+        let recording = entries.fleet.take();
+        self.fleet = recording.map(|fleet| Arc::new(fleet.finish(model.as_deref())));
+        self.start_times = match entries.block_tokens {
+            Some(_) => StartTimes::Coarse,
+            None => StartTimes::Precise,
+        };
+        self.warnings.append(&mut entries.warnings);
+        Ok(replay::to_conversations(entries, &mut self.warnings))
+    }
+
+    /// Returns the fleet that served the requests, if `covey trace` has recorded it.
+    #[must_use]
+    pub fn fleet(&self) -> Option<&RecordedFleet> {
+        self.fleet.as_deref()
     }
 
     /// Returns whether the trace records when its sessions started. If not, the scenario must provide the load.
@@ -93,9 +142,9 @@ impl Trace {
 
     /// Returns the length in tokens of the shortest first turn, including its response.
     pub(crate) fn shortest_first_turn(&self) -> u64 {
-        let first_turns = self.sessions.iter().map(|turns| turns[0]);
+        let first_turns = self.conversations.first_turns();
         first_turns
-            .map(|index| self.requests.list[index].context_tokens())
+            .map(ClientRequest::context_tokens)
             .min()
             .unwrap_or(0)
     }
@@ -115,51 +164,27 @@ impl Trace {
     /// Returns the time from the first to the last request in milliseconds, rounded up.
     #[must_use]
     pub fn duration_ms(&self) -> u64 {
-        self.requests
+        self.requests()
             .list
             .last()
             .map_or(0, |last| last.at_us / 1_000 + 1)
     }
 
-    /// Returns how long the trace's prompts take to fill a cache of `tokens`, or `None` if they never do.
-    pub(crate) fn time_to_fill_ms(&self, tokens: u64) -> Option<u64> {
-        let block_tokens = self.requests.block_tokens;
-        let mut seen = HashSet::new();
-
-        for request in &self.requests.list {
-            // An ID identifies its whole prefix, so scanning backwards can stop at the first known block.
-            let prompt_blocks = (request.prompt_tokens / block_tokens) as usize;
-            for block in request.blocks.iter().take(prompt_blocks).rev() {
-                if !seen.insert(*block) {
-                    break;
-                }
-            }
-
-            if seen.len() as u64 * u64::from(block_tokens) >= tokens {
-                return Some(request.at_us / 1_000);
-            }
-        }
-        None
-    }
-
     /// Returns the ID of the first block in the trace.
     pub(super) fn first_block(&self) -> Option<u64> {
-        self.requests
+        self.requests()
             .list
             .iter()
             .find_map(|request| request.blocks.first().copied())
     }
 
     pub(super) fn requests(&self) -> &Requests {
-        &self.requests
+        &self.conversations.requests
     }
 
     /// Returns the requests of a session.
     pub(super) fn session(&self, index: usize) -> Vec<ClientRequest> {
-        let turns = self.sessions[index].iter();
-        turns
-            .map(|turn| self.requests.list[*turn].clone())
-            .collect()
+        self.conversations.turns(index).cloned().collect()
     }
 
     /// Schedules every session whose first turn fits into `context_tokens_max`, in each simultaneous copy of the trace.
@@ -171,8 +196,7 @@ impl Trace {
         random: &mut Random,
     ) -> Vec<Start> {
         let mut starts = Vec::new();
-        for (session, turns) in self.sessions.iter().enumerate() {
-            let first_turn = &self.requests.list[turns[0]];
+        for (session, first_turn) in self.conversations.first_turns().enumerate() {
             if first_turn.context_tokens() > context_tokens_max {
                 continue;
             }
@@ -197,7 +221,7 @@ impl Trace {
             StartTimes::Unknown => UNKNOWN_START_US_MAX,
             StartTimes::Precise if copies == 1 => 0,
             StartTimes::Precise | StartTimes::Coarse => {
-                let requests = &self.requests.list;
+                let requests = &self.requests().list;
                 let next_index = requests.partition_point(|request| request.at_us <= at_us);
                 requests
                     .get(next_index)
@@ -228,81 +252,6 @@ impl ReadOptions<'_> {
     fn report(self, message: &str) {
         if let Some(progress) = self.progress {
             progress(message);
-        }
-    }
-}
-
-/// Detects a file's format, and reads its requests.
-fn read_file(
-    path: &Path,
-    options: ReadOptions<'_>,
-    warnings: &mut Vec<String>,
-) -> Result<(Requests, StartTimes), TraceError> {
-    let unreadable = |error| TraceError::new(path, TraceProblem::Io(error));
-    let mut content = open_decompressed(path).map_err(unreadable)?;
-    if weka::is_recognized(content.fill_buf().map_err(unreadable)?) {
-        let requests = weka::read_file(path, content, options, warnings)?;
-        return Ok((requests, StartTimes::Unknown));
-    }
-
-    let mut lines = Lines::new(path, content);
-    if !lines.advance()? {
-        return Err(lines.file_error(TraceProblem::Empty));
-    }
-    let format = Format::detect(path, lines.current().unwrap_or_default());
-    lines.put_back();
-
-    if options.model.is_some() && !matches!(format, Format::Log | Format::Csv) {
-        return Err(lines.file_error(TraceProblem::ModelNotSelectable));
-    }
-
-    let requests = match format {
-        Format::Covey => covey::read(&mut lines, warnings)?,
-        Format::Mooncake => mooncake::read(&mut lines, warnings)?,
-        Format::Text => text::read(&mut lines, warnings)?,
-        Format::Csv => log::table::read(&mut lines, options, warnings)?,
-        Format::Log => log::read(&mut lines, options, warnings)?,
-    };
-    if lines.is_truncated {
-        warnings.push("the last line is incomplete and was skipped".to_owned());
-    }
-
-    let start_times = if format == Format::Mooncake {
-        StartTimes::Coarse
-    } else {
-        StartTimes::Precise
-    };
-    Ok((requests, start_times))
-}
-
-/// The formats that have one request per line.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Format {
-    Covey,
-    Mooncake,
-    Text,
-    Csv,
-    Log,
-}
-
-impl Format {
-    /// Identifies a format. Anything unrecognized counts as a request log, whose first line may be damaged.
-    fn detect(path: &Path, first_line: &[u8]) -> Self {
-        let line: Value = serde_json::from_slice(first_line).unwrap_or_default();
-        let has_texts = ["input", "output", "session_id"]
-            .iter()
-            .all(|field| line[field].is_string());
-
-        if line.get("covey_trace").is_some() {
-            Self::Covey
-        } else if line.get("hash_ids").is_some() {
-            Self::Mooncake
-        } else if has_texts && line["timestamp"].is_number() {
-            Self::Text
-        } else if log::table::is_table(path, first_line) {
-            Self::Csv
-        } else {
-            Self::Log
         }
     }
 }
@@ -344,35 +293,4 @@ impl From<Trace> for SavedTrace {
             None => Self::Path(path),
         }
     }
-}
-
-/// Sorts requests chronologically, and shifts them so that the first one arrives at time 0.
-fn normalize_times(requests: &mut [ClientRequest]) {
-    requests.sort_by_key(|request| request.at_us);
-    let start_us = requests.first().map_or(0, |first| first.at_us);
-    for request in requests {
-        request.at_us -= start_us;
-    }
-}
-
-/// Returns each session's request indices, and marks every request after a session's first as a follow-up.
-fn group_by_session(requests: &mut [ClientRequest]) -> Vec<Vec<usize>> {
-    let mut sessions = Vec::<Vec<usize>>::new();
-    let mut session_by_id = HashMap::new();
-
-    for (index, request) in requests.iter_mut().enumerate() {
-        let new_session = sessions.len();
-        let session = match request.session {
-            Some(id) => *session_by_id.entry(id).or_insert(new_session),
-            None => new_session,
-        };
-
-        if session == new_session {
-            sessions.push(vec![index]);
-        } else {
-            request.is_followup = true;
-            sessions[session].push(index);
-        }
-    }
-    sessions
 }

@@ -117,7 +117,11 @@ async fn a_conversation_over_two_gateways_has_each_block_once_and_no_text() {
     assert!((5..=7).contains(&response_blocks), "{response_blocks}");
     assert_eq!(second.parent, first.blocks.last().copied());
     assert!(second.blocks.len() <= 7 && first.at_us < second.at_us);
-    assert!(!recorded.text.contains("private"));
+    assert!(first.duration_us.is_some());
+    assert!(!recorded.text.contains("private") && !recorded.text.contains("127.0."));
+    for part in [r#""fleet":{"has_mesh":false"#, r#""count":1}"#] {
+        assert!(recorded.text.contains(part), "{}", recorded.text);
+    }
     for part in ["2 requests from 2 gateways", "next: covey-sim run --trace"] {
         assert!(recorded.output.contains(part), "{}", recorded.output);
     }

@@ -3,6 +3,7 @@
 //! Names and messages from the network could otherwise forge output with escape sequences, line breaks or Unicode
 //! bidirectional overrides.
 
+use covey_status::text::{escape, is_printable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -11,16 +12,6 @@ use serde_json::Value;
 const SHOWN_MAX: usize = 500;
 /// Marks a truncated string.
 const ELLIPSIS: &str = "...";
-
-/// Returns `false` for control characters and for invisible formatting characters, such as zero-width spaces.
-fn is_printable(c: char) -> bool {
-    let is_invisible = matches!(
-        c,
-        '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}'
-    );
-    !(c.is_control() || is_invisible)
-}
 
 /// Returns `text` as a single line without unprintable characters, truncated to [`SHOWN_MAX`] characters.
 pub(crate) fn printable(text: &str) -> String {
@@ -65,18 +56,7 @@ fn printable_json(value: Value) -> Value {
 /// Returns the report as one line of JSON in which unprintable characters are escaped.
 pub(crate) fn json_line(report: &impl Serialize) -> String {
     let json = serde_json::to_string(report).expect("plain data should serialize to JSON");
-
-    let mut out = String::with_capacity(json.len() + 1);
-    for c in json.chars() {
-        if is_printable(c) {
-            out.push(c);
-            continue;
-        }
-        for unit in c.encode_utf16(&mut [0; 2]) {
-            out.push_str(&format!("\\u{unit:04x}"));
-        }
-    }
-    out + "\n"
+    escape(&json) + "\n"
 }
 
 #[cfg(test)]

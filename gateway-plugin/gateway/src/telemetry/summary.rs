@@ -145,7 +145,7 @@ impl<'a> Summary<'a> {
     }
 
     /// Returns the time from arrival to the end of the response, ignoring any prefill attempt that outlives it.
-    pub(super) fn duration(&self) -> Duration {
+    pub(crate) fn duration(&self) -> Duration {
         let Some((_, responded)) = self.details.responded else {
             return self.arrived.elapsed();
         };

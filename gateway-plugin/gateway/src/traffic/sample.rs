@@ -53,6 +53,7 @@ impl Sample {
     /// Extends the chain with the response of a finished attempt.
     pub(crate) fn ended(&mut self, lease: &Lease) {
         self.line.prompt_tokens = lease.decision().prompt_tokens;
+        self.line.predicted_tokens = Some(lease.decision().prediction.tokens);
         if self.line.model.is_some() {
             self.chain = lease
                 .request()
@@ -61,7 +62,7 @@ impl Sample {
         }
     }
 
-    /// Completes the line with the request's status, token counts and TTFT, and queues it for every recorder.
+    /// Completes the line with the request's status, token counts and latencies, and queues it for every recorder.
     pub(crate) fn send(self, summary: &Summary<'_>) {
         let tokens = summary.tokens;
         let line = TracedRequest {
@@ -70,7 +71,12 @@ impl Sample {
             output_tokens: tokens.output,
             is_estimated: tokens.is_estimated || tokens.prompt.is_none(),
             cached_tokens: tokens.cached,
+            predicted_tokens: self
+                .line
+                .predicted_tokens
+                .filter(|_| tokens.cached.is_none()),
             ttft_us: summary.first_token.map(|time| time.as_micros() as u64),
+            duration_us: Some(summary.duration().as_micros() as u64),
             ..self.line
         };
 

@@ -1,6 +1,5 @@
 //! The entry point of `covey-sim`: parses the command line and runs the selected command.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
@@ -18,8 +17,7 @@ use crate::demo;
 pub fn main() -> ExitCode {
     let cli: Cli = covey_command_line::parse();
     dispatch(cli.command).unwrap_or_else(|error| {
-        // Unlike `writeln!`, `eprintln!` panics if the reader has closed the pipe.
-        let _ = writeln!(std::io::stderr(), "covey-sim: {error:#}");
+        super::print_stderr(&format!("covey-sim: {error:#}"));
         ExitCode::from(COULD_NOT_RUN)
     })
 }

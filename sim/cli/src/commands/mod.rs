@@ -10,6 +10,7 @@ mod checked;
 mod dispatch;
 mod failure;
 pub mod history;
+mod memory;
 mod plan;
 mod play;
 mod progress;
@@ -30,7 +31,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 use covey_command_line::{COULD_NOT_RUN, exit_code};
 use covey_simulator::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
+use covey_status::text::escape;
 use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::report::VERSION;
 
 pub use args::{Cli, Command, Live};
 pub use calibrate::{CalibrateArgs, calibrate};
@@ -46,7 +51,7 @@ pub use swarm::{SwarmArgs, swarm};
 /// Writes to standard output, ignoring a closed pipe. Any other error, such as a full disk, exits with code 2, so that
 /// scripts do not continue with partial results.
 fn print(text: &str) {
-    if let Err(error) = io::stdout().write_all(text.as_bytes())
+    if let Err(error) = io::stdout().write_all(escape_lines(text).as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe
     {
         print_stderr(&format!("covey-sim: cannot write the output: {error}"));
@@ -54,14 +59,28 @@ fn print(text: &str) {
     }
 }
 
+/// Prints an object, or a list of objects, and adds the simulator's version to each.
 fn print_json(results: &impl Serialize) {
-    let json = serde_json::to_string_pretty(results).expect("the results should be serializable");
-    print(&(json + "\n"));
+    let mut document = json!(results);
+    let objects = if let Value::Array(objects) = &mut document {
+        &mut objects[..]
+    } else {
+        std::slice::from_mut(&mut document)
+    };
+    for object in objects.iter_mut().filter_map(Value::as_object_mut) {
+        object.insert("version".to_owned(), VERSION.into());
+    }
+    print(&format!("{document:#}\n"));
+}
+
+/// Output can quote files and their names, whose control characters must not reach the terminal.
+fn escape_lines(text: &str) -> String {
+    text.split('\n').map(escape).collect::<Vec<_>>().join("\n")
 }
 
 /// Prints a line to standard error, ignoring write errors.
 fn print_stderr(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", escape_lines(line));
 }
 
 /// Writes a text file, and includes its path in any error.

@@ -93,6 +93,8 @@ pub fn plan(args: &PlanArgs) -> Result<ExitCode> {
         Ok((description.scenario()?, description))
     })?;
 
+    super::memory::fit_runs(inputs.iter().map(|(_, (scenario, _))| scenario))?;
+
     let progress = Mutex::new(SearchProgress::start());
     let on_run = |method, trial: &Scenario| progress.lock().on_run(method, trial);
     let mut points = Vec::new();

@@ -59,6 +59,7 @@ pub async fn run(args: &RunArgs) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let scenarios = load_scenarios(args)?;
+    super::memory::fit_runs(scenarios.iter().map(|(_, selected)| &selected.scenario))?;
 
     // Bind first, so that a busy port is reported before a long simulation.
     let listener = if args.watch {
@@ -237,7 +238,18 @@ fn report_comparisons(
     let command = format!("covey-sim run {}", scenario_arguments(args));
     args.sweep.write_html(&report, command, scenario_toml)?;
 
-    if args.scenario.is_example() && !args.sweep.json {
+    let traffic = points[0].scenario.plan.traffic();
+    let is_recorded_fleet = traffic.iter().any(|workload| {
+        workload
+            .trace()
+            .is_some_and(|trace| trace.fleet().is_some())
+    });
+    if args.sweep.json || !args.scenario.is_example() {
+        return Ok(());
+    }
+    if is_recorded_fleet {
+        print_stderr("\nTo try another fleet, add an option such as --set workers=2");
+    } else {
         print_stderr(
             "\nThis was an example fleet. To describe yours: covey-sim run --example > fleet.toml",
         );
@@ -276,6 +288,7 @@ fn to_json(point: &SweepPoint<Comparison>) -> serde_json::Value {
         "faults": faults,
         "methods": comparison.methods,
         "expectations": comparison.expectations,
+        "notes": scenario.notes,
     });
 
     if scenario.is_protocol_test

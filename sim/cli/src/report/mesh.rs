@@ -7,13 +7,14 @@ use covey_simulator::scenario::file::{FAULT_RECOVERY_MS, Metric, Scenario, to_fi
 use covey_simulator::world::WireBytes;
 
 use super::format::{byte_rate, count, delay, or_dash, percent, range, time};
-use super::mesh_table::{self, Window, lowest_hit_rate, slowest_p99_s, subject_label, subjects};
+use super::mesh_table::{
+    self, NOTABLE_BANDWIDTH_BOUND_S, Window, lowest_hit_rate, slowest_p99_s, subject_label,
+    subjects,
+};
 use super::sweep_point::{SweepPoint, describe_points};
 use super::table::{Column, Table};
 use super::{Report, mesh_charts};
 
-/// The report mentions that the bandwidth limited catching up if it did so for this many seconds.
-const NOTABLE_BANDWIDTH_BOUND_S: f64 = 1.0;
 /// The beginnings of the keys whose sweep asks about the mesh.
 const MESH_KEYS: [&str; 3] = ["network", "zone", "gateways"];
 
@@ -111,17 +112,7 @@ pub(super) fn summarize(points: &[SweepPoint<Comparison>]) -> Vec<String> {
         return sentences;
     }
 
-    // A mesh that never converged is reported as a problem instead.
-    let longest_s: Option<Vec<f64>> = with_mesh()
-        .map(|results| results.converge_s_max())
-        .collect();
-    if let Some(longest_s) = longest_s.and_then(|times_s| times_s.into_iter().reduce(f64::max)) {
-        sentences.push(format!(
-            "The mesh converged within {} after each fault.",
-            time(longest_s)
-        ));
-    }
-
+    sentences.extend(describe_slowest_convergence(points));
     if let Some(during) = hit_rates(lowest_hit_rate) {
         let before = hit_rates(|results| results.before_faults.followup_cache_hit_rate)
             .map(|before| format!(", and {before} before the faults"))
@@ -137,6 +128,29 @@ pub(super) fn summarize(points: &[SweepPoint<Comparison>]) -> Vec<String> {
         sentences.reverse();
     }
     sentences
+}
+
+/// Gives the longest time to converge with any seed. A mesh that never converged is reported as a problem instead.
+fn describe_slowest_convergence(points: &[SweepPoint<Comparison>]) -> Option<String> {
+    let runs = points
+        .iter()
+        .flat_map(|point| &subjects(&point.results)[0].runs);
+    let mut times = Vec::new();
+    for run in runs.filter(|run| run.results.mesh.is_some()) {
+        times.push((run.results.converge_s_max()?, run.seed));
+    }
+
+    let (longest_s, seed) = times
+        .iter()
+        .max_by(|(left, _), (right, _)| left.total_cmp(right))?;
+    let mut sentence = format!(
+        "The mesh converged within {} after each fault",
+        time(*longest_s)
+    );
+    if times.iter().any(|(_, other)| other != seed) {
+        sentence += &format!(" (slowest: seed {seed})");
+    }
+    Some(sentence + ".")
 }
 
 /// Says which meshes never converged, and which links were saturated.
@@ -218,7 +232,18 @@ fn describe_losses(results: &Results) -> Vec<String> {
         ));
     }
 
-    if mesh.bandwidth_bound_s >= NOTABLE_BANDWIDTH_BOUND_S
+    let faults = results.faults.iter();
+    let slowest =
+        faults.max_by(|left, right| left.bandwidth_bound_s.total_cmp(&right.bandwidth_bound_s));
+    if let Some(fault) =
+        slowest.filter(|fault| fault.bandwidth_bound_s >= NOTABLE_BANDWIDTH_BOUND_S)
+    {
+        sentences.push(format!(
+            "After `{}`, catching up filled the links for {}, so more bandwidth would speed it up.",
+            fault.name,
+            time(fault.bandwidth_bound_s)
+        ));
+    } else if mesh.bandwidth_bound_s >= NOTABLE_BANDWIDTH_BOUND_S
         && !Window::WholeRun.is_saturated(results)
     {
         sentences.push(format!(

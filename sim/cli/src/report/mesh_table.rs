@@ -14,6 +14,8 @@ use super::table::{Column, Row, Table};
 
 /// A period counts as saturated if updates queued for bandwidth during this fraction of it.
 const SATURATED_RATIO_MIN: f64 = 0.1;
+/// The report mentions that the bandwidth limited catching up if it did so for this many seconds.
+pub(super) const NOTABLE_BANDWIDTH_BOUND_S: f64 = 1.0;
 
 /// The part of a run that a row covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,6 +69,26 @@ impl Window {
             .is_some_and(|period| period.saturated_ratio >= SATURATED_RATIO_MIN)
     }
 
+    /// Says whether the bandwidth sufficed in this window, and for the convergence after it.
+    fn links(self, results: &Results) -> &'static str {
+        let faults = match self {
+            Self::BeforeFaults => &[],
+            Self::Fault(index) => &results.faults[index..=index],
+            Self::WholeRun => &results.faults[..],
+        };
+
+        if self.is_saturated(results) {
+            "saturated"
+        } else if faults
+            .iter()
+            .any(|fault| fault.bandwidth_bound_s >= NOTABLE_BANDWIDTH_BOUND_S)
+        {
+            "slow heal"
+        } else {
+            "ok"
+        }
+    }
+
     /// Formats the time to converge after this window. The whole run has the longest of all.
     fn convergence(self, results: &Results) -> String {
         let converge_s = match self {
@@ -110,7 +132,7 @@ impl Layout {
             let mesh = results.mesh.as_ref();
             let windows = Window::all(results);
             layout.has_undelivered |= mesh.is_some_and(|mesh| mesh.whole.undelivered > 0.0);
-            layout.has_saturation |= windows.iter().any(|window| window.is_saturated(results));
+            layout.has_saturation |= windows.iter().any(|window| window.links(results) != "ok");
         }
 
         for &method in points.iter().flat_map(|point| &point.scenario.methods) {
@@ -186,8 +208,7 @@ impl Layout {
         row.push(window.convergence(subject));
         row.push(byte_rate(period.bytes_per_s));
         if self.has_saturation {
-            let is_saturated = window.is_saturated(subject);
-            row.push(if is_saturated { "saturated" } else { "ok" }.to_owned());
+            row.push(window.links(subject).to_owned());
         }
         row
     }

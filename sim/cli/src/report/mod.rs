@@ -31,6 +31,9 @@ pub(crate) use sweep_point::SweepPoint;
 use sweep_point::describe_points;
 use table::Table;
 
+/// Results change from release to release, so every report names the one that produced it.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// A conclusion, followed by the tables and charts that support it.
 #[derive(Default, Serialize)]
 pub(crate) struct Report {
@@ -74,7 +77,7 @@ impl Report {
         }
         parts.push(format::wrap(&self.setup));
         parts.extend(tables.map(Table::to_text));
-        parts.push(format::wrap(&self.remarks));
+        parts.push(format::wrap(&self.remarks) + &format!("Simulated by covey-sim {VERSION}.\n"));
 
         parts.retain(|part| !part.is_empty());
         parts.join("\n")
@@ -88,6 +91,7 @@ impl Report {
             "report": self,
             "headline": headline.map_or("", String::as_str),
             "command": command,
+            "version": VERSION,
             "scenario": scenario_toml.trim_end(),
             "style": include_str!("page.css"),
         });

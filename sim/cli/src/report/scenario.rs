@@ -7,7 +7,7 @@ use covey_router::Slo;
 use covey_simulator::compare::{MethodResults, Unsettled, WorkloadResults};
 use covey_simulator::scenario::file::{FaultWindow, Scenario};
 
-use super::format::{pluralize, rate};
+use super::format::{count, pluralize, rate};
 
 /// Describes the number of gateways and workers, and their traffic.
 pub(super) fn describe_fleet(scenario: &Scenario) -> String {
@@ -61,14 +61,29 @@ pub(super) fn describe_traffic(scenario: &Scenario) -> String {
 pub(super) fn describe_measurement(scenario: &Scenario, methods: &[&MethodResults]) -> String {
     let runs = methods.iter().flat_map(|method| &method.runs);
     let measured = duration_range(runs.clone().map(|run| run.results.measured_s));
-    let warmup = duration_range(runs.map(|run| run.results.warmup_s));
+    let warmup_s = runs.clone().map(|run| run.results.warmup_s);
+    let hidden = runs
+        .map(|run| run.results.warmup_requests)
+        .fold(0.0, f64::max);
+
+    let warmup = if warmup_s.clone().all(|seconds| seconds == 0.0) {
+        "without a warm-up".to_owned()
+    } else if scenario.has_automatic_warmup || scenario.is_protocol_test {
+        format!("after a warm-up of {}", duration_range(warmup_s))
+    } else {
+        format!(
+            "after a warm-up of {}, which hides {} of the requests",
+            duration_range(warmup_s),
+            count(hidden)
+        )
+    };
 
     let first_seed = scenario.plan.seed;
     let seeds = match scenario.seeds {
         1 => format!("seed {first_seed}"),
         count => format!("mean ± standard deviation of {count} seeds, from seed {first_seed}"),
     };
-    format!("{measured} after a warm-up of {warmup}; {seeds}")
+    format!("{measured} {warmup}; {seeds}")
 }
 
 /// Formats durations as a range such as "30 to 45 s", or as "30 s" if they all round to the same value.

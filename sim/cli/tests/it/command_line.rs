@@ -161,6 +161,7 @@ fn the_json_of_a_batch_has_the_documented_fields() {
         "convergence_ms",
         "counters_missing",
         "mutants",
+        "version",
     ];
     assert_eq!(keys, wanted);
     assert_eq!(

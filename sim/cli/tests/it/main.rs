@@ -5,3 +5,4 @@
 mod calibrate;
 mod command_line;
 mod scenario_files;
+mod traces;

@@ -591,3 +591,94 @@ fn a_seed_has_the_same_trace_in_every_process() {
     }
     assert_ne!(trace("3"), trace("5"));
 }
+
+#[test]
+fn a_limit_on_the_longest_time_is_judged_by_the_worst_seed() {
+    let text = format!("{FLEET}seeds = 4\ncompare = ['covey']\n");
+    let results: Value = serde_json::from_str(&run(&text, &["--json"]).1).unwrap();
+    let mut times: Vec<_> = (results["methods"][0]["runs"].as_array().unwrap().iter())
+        .map(|run| {
+            (
+                run["faults"][0]["converge_s"].as_f64().unwrap(),
+                &run["seed"],
+            )
+        })
+        .collect();
+    times.sort_by(|left, right| left.0.total_cmp(&right.0));
+    let (longest_s, seed) = times[3];
+
+    // The mean meets this limit.
+    let limit_ms = (1e3 * longest_s) as u64 - 2;
+    assert!(times.iter().map(|(s, _)| 250.0 * s).sum::<f64>() < limit_ms as f64);
+
+    let (code, report) = run(&format!("{text}expect.converge = '<= {limit_ms}ms'"), &[]);
+    assert_eq!(code, Some(1), "{report}");
+    assert!(
+        report.contains(&format!("was {longest_s:.3} s with seed {seed}.")),
+        "{report}"
+    );
+    assert!(
+        report.contains(&format!("(slowest: seed {seed})")),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_heal_that_fills_the_links_is_explained_however_long_the_run_is() {
+    for duration in ["62s", "300s"] {
+        let text = format!(
+            "gateways = 2\nworkers = 4\nseeds = 1\ncompare = ['covey']\nworkload.sessions = '4/s'\nwarmup = '5s'\n\
+             duration = '{duration}'\nnetwork.bandwidth = '15kB/s'\nfault = [{{ partition = 'gw-0', at = '10s', for = '50s' }}]"
+        );
+        let (_, report) = run(&text, &[]);
+        let row = report
+            .lines()
+            .find(|line| line.contains("10–60 s"))
+            .unwrap();
+        assert!(row.ends_with("slow heal"), "{report}");
+        assert!(
+            report.contains("After `partition gw-0`, catching up filled the links"),
+            "{report}"
+        );
+    }
+}
+
+#[test]
+fn reports_name_the_version_and_print_names_as_plain_text() {
+    let version = env!("CARGO_PKG_VERSION");
+    let folder = tempfile::tempdir().unwrap();
+    let page = folder.path().join("r.html");
+    let text =
+        "seeds = 1\nwarmup = '1s'\nduration = '3s'\nworkload.name = \"a\\u001b[2J\\nb\\u009b\"";
+
+    let (_, report) = run(text, &[&format!("--report={}", page.display())]);
+    assert!(
+        report.contains(r"a\u001b[2J\u000ab\u009b") && report.contains(version),
+        "{report}"
+    );
+    assert!(
+        report.contains("after a warm-up of 1 s, which hides "),
+        "{report}"
+    );
+    assert!(std::fs::read_to_string(page).unwrap().contains(version));
+
+    let results: Value = serde_json::from_str(&run(text, &["--json"]).1).unwrap();
+    assert_eq!(results["version"], version);
+}
+
+#[test]
+fn a_fleet_that_exceeds_the_memory_limit_is_refused() {
+    let program = env!("CARGO_BIN_EXE_covey-sim");
+    let script = "ulimit -v 4000000 && exec \"$0\" run --set gateways=320 --set workers=4096";
+    let output = Command::new("sh")
+        .args(["-c", script, program])
+        .output()
+        .unwrap();
+
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    assert!(
+        message.contains("320 gateways with 4096 workers takes at least"),
+        "{message}"
+    );
+}

@@ -16,13 +16,14 @@ use super::origin::Origin;
 use super::quantity::Time;
 use super::schedule::Schedule;
 use super::targets::FleetSize;
-use super::workloads::{Context, parse_workloads};
+use super::workloads::{Context, parse_workloads, read_trace_option};
 use super::{
     EngineProfile, Overrides, START_MS, Scenario, advanced, autoscaler, decode, groups, network,
-    version,
+    recorded_fleet, version,
 };
 use crate::compare::Method;
 use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup, Zone};
+use crate::workload::trace::Trace;
 use crate::workload::{Arrivals, Source, Traffic};
 use crate::world::Checks;
 
@@ -43,6 +44,8 @@ pub struct Description {
     block_tokens: u32,
     workloads: Vec<Traffic>,
     is_quick: bool,
+    /// What a recorded fleet has supplied, and what it leaves open.
+    fleet_notes: Vec<String>,
 }
 
 impl Description {
@@ -66,9 +69,18 @@ impl Description {
 
         version::upgrade(&mut document).map_err(locate)?;
         decode::check_values(&document).map_err(locate)?;
+        let mut keys: Keys = decode::deserialize(document.clone()).map_err(locate)?;
+        check_protocol_test(&keys, overrides).map_err(locate)?;
+
+        let trace = read_trace_option(keys.workload.as_ref(), overrides).map_err(locate)?;
+        let mut fleet_notes = Vec::new();
+        if let Some(fleet) = trace.as_ref().and_then(Trace::fleet) {
+            fleet_notes = recorded_fleet::fill_in(&mut document, &keys, fleet);
+            keys = decode::deserialize(document.clone()).map_err(locate)?;
+        }
+
         let states_gateways = document.get("gateways").is_some();
         let states_methods = document.get("compare").is_some();
-        let mut keys: Keys = decode::deserialize(document).map_err(locate)?;
         if !states_gateways {
             keys.gateways = network::gateways_in_zones(&keys).unwrap_or(keys.gateways);
         }
@@ -78,7 +90,6 @@ impl Description {
 
         check_methods(&keys).map_err(locate)?;
         autoscaler::check(&keys).map_err(locate)?;
-        check_protocol_test(&keys, overrides).map_err(locate)?;
         check_zone_keys(&keys).map_err(locate)?;
 
         // The default load depends on the group sizes, and the engines in turn depend on the workloads' block size.
@@ -88,7 +99,7 @@ impl Description {
             groups: &sizes,
             zones: &keys.zone,
             folder,
-            trace: overrides.trace,
+            trace,
             progress: overrides.progress,
         };
         let workloads = parse_workloads(keys.workload.as_ref(), context).map_err(locate)?;
@@ -108,6 +119,7 @@ impl Description {
             block_tokens,
             workloads,
             is_quick: overrides.is_quick,
+            fleet_notes,
         })
     }
 
@@ -216,7 +228,6 @@ impl Description {
             zones: &network::zones(keys, &self.groups)?,
             groups: &self.groups,
             group_sizes,
-            block_tokens: self.block_tokens,
             scales_faults: self.is_quick,
             numbered_workers: &[],
         };
@@ -301,7 +312,7 @@ impl Description {
 
     /// Returns the report's caveats about engines, traces and `--quick`.
     fn notes(&self, quick_scale: f64) -> Vec<String> {
-        let mut notes = Vec::new();
+        let mut notes = self.fleet_notes.clone();
         for note in self.engines.iter().flat_map(|engine| &engine.notes) {
             if !notes.contains(note) {
                 notes.push(note.clone());

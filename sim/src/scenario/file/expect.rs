@@ -60,7 +60,7 @@ pub(super) struct ExpectKeys {
     turns: Option<Value>,
     /// Requests that failed or never finished: `"== 0"` or `"<= 0.1%"`.
     errors: Option<Value>,
-    /// Longest time to converge, after any fault or at the end of the run: `"<= 5s"`.
+    /// Longest time to converge, after any fault or at the end of the run, with any seed: `"<= 5s"`.
     converge: Option<Value>,
     /// Requests that meet the SLO: `">= 99%"` or `">= 500/s"`. `--quick` scales a rate down with the fleet.
     goodput: Option<Value>,
@@ -72,7 +72,7 @@ pub(super) struct ExpectKeys {
     balance: Option<Value>,
     /// Requests that a worker outside their client's [zone](#zones) served, including follow-ups: `"< 2%"`.
     spillover: Option<Value>,
-    /// Longest time for a starting gateway to become ready: `"<= 3s"`.
+    /// Longest time for a starting gateway to become ready, with any seed: `"<= 3s"`.
     ready: Option<Value>,
     /// Median [propagation delay](simulator.md#the-mesh) between gateways, including the network: `"<= 15ms"`.
     propagation_p50: Option<Value>,
@@ -507,12 +507,22 @@ impl Expectation {
         self.workload.as_ref().is_none_or(|name| name == workload)
     }
 
+    /// Returns whether the expectation limits a worst case, which a mean over the seeds would hide.
+    #[must_use]
+    pub const fn applies_to_every_seed(&self) -> bool {
+        matches!(
+            self.metric,
+            Metric::Mesh(MeshMetric::Converge | MeshMetric::Ready | MeshMetric::Losses)
+        )
+    }
+
     /// Evaluates a result, given in the expectation's unit. A missing result always fails.
     #[must_use]
     pub fn judge(&self, result: Option<f64>) -> Verdict {
         Verdict {
             expected: self.text.clone(),
             result,
+            seed: None,
             is_met: result.is_some_and(|result| self.is_met_by(result)),
         }
     }
@@ -532,6 +542,9 @@ pub struct Verdict {
     pub expected: String,
     /// The measured value in the expectation's unit, or `None` if nothing was measured.
     pub result: Option<f64>,
+    /// The worst seed, if the result is that seed's instead of a mean.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seed: Option<u64>,
     /// Whether there is a result and it satisfies the condition.
     pub is_met: bool,
 }
@@ -543,11 +556,16 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
     let mut sentences = Vec::new();
     for (expectation, verdict) in expectations.iter().zip(verdicts) {
         let expected = verdict.expected.as_str();
+        let seed = verdict
+            .seed
+            .map_or_else(String::new, |seed| format!(" with seed {seed}"));
         if verdict.is_met {
             met.push(expected);
         } else if let Some(result) = verdict.result {
             let actual = format_result(result, expectation.unit);
-            sentences.push(format!("MISSED: {expected}, but the result was {actual}."));
+            sentences.push(format!(
+                "MISSED: {expected}, but the result was {actual}{seed}."
+            ));
         } else {
             let reason = if expectation.metric == Metric::Mesh(MeshMetric::Converge) {
                 "the mesh never converged"
@@ -559,7 +577,7 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
             } else {
                 "it was not measured"
             };
-            sentences.push(format!("MISSED: {expected}, but {reason}."));
+            sentences.push(format!("MISSED: {expected}, but {reason}{seed}."));
         }
     }
 

@@ -41,7 +41,7 @@ pub(super) struct Keys {
     /// faults, long enough for about 10,000 requests (1 to 60 minutes); or the whole trace; or all `total_sessions`.
     pub(super) duration: Option<Time>,
     /// A fixed warm-up period, whose requests are not measured. Default: until the run reaches a [steady
-    /// state](simulator.md#steady-state).
+    /// state](simulator.md#steady-state), or none for a trace without `repeat` and for `total_sessions`.
     pub(super) warmup: Option<Time>,
     /// How often gateways [save their state](restart.md), which they reload after a restart.
     pub(super) save_interval: Option<Time>,

@@ -24,6 +24,7 @@ mod network;
 mod origin;
 mod outages;
 pub mod quantity;
+mod recorded_fleet;
 mod schedule;
 mod setting;
 mod targets;

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use covey_status::text::escape;
 use serde_json::Value;
 
 use super::error::{FileError, KeyError, strip_path_prefix};
@@ -53,7 +54,7 @@ impl Origin {
             });
         }
 
-        Ok((document, origin))
+        Ok((escape_texts(document), origin))
     }
 
     /// Returns whether a `--set` option sets exactly this key.
@@ -75,5 +76,18 @@ impl Origin {
         }
 
         error.in_file(&self.path, &self.text)
+    }
+}
+
+/// Escapes the texts that have control characters. Names appear in reports, where a line break could forge a result.
+fn escape_texts(value: Value) -> Value {
+    match value {
+        Value::String(text) if text.contains(char::is_control) => escape(&text).into(),
+        Value::Array(items) => items.into_iter().map(escape_texts).collect(),
+        Value::Object(table) => table
+            .into_iter()
+            .map(|(key, value)| (key, escape_texts(value)))
+            .collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The defaults depend on the workloads. Endless workloads get an *automatic warm-up*, which lasts until the run
 //! reaches a steady state. Its length is only known at run time, so it takes no time in the schedule. A *finite*
-//! workload is a trace that does not repeat, or a fixed number of sessions.
+//! workload is a trace that does not repeat, or a fixed number of sessions. It has no warm-up by default, because that
+//! would hide some of its requests.
 //!
 //! Points in time are on the plan's timeline, where the first request arrives at [`START_MS`].
 
@@ -89,16 +90,6 @@ impl Schedule {
             end_ms = schedule.recovered_ms().unwrap_or(end_ms);
         }
         schedule.measured_ms.end = end_ms;
-
-        // A finite run cannot warm up indefinitely, so the beginning of the trace serves as the warm-up.
-        if keys.warmup.is_none()
-            && is_any_finite
-            && let Some(trace_ms) = longest_trace_ms(workloads)
-        {
-            let replayed_ms = trace_ms.min(end_ms - START_MS);
-            schedule.measured_ms.start +=
-                trace_warmup_ms(workloads, fleet, &schedule.timeline, replayed_ms);
-        }
 
         schedule.check_duration(keys, workloads)?;
         schedule.check_faults(workloads)?;
@@ -281,52 +272,6 @@ fn trace_pass_ms(workload: &Traffic) -> Option<u64> {
         return None;
     };
     Some((workload.trace()?.duration_ms() as f64 / speed).ceil() as u64)
-}
-
-/// Returns how much of a finite trace to use as its warm-up, rounded down to whole seconds.
-///
-/// The warm-up takes at most a third of the trace. It ends earlier if the caches are full or a fault is about to start.
-fn trace_warmup_ms(
-    workloads: &[Traffic],
-    fleet: FleetSize<'_>,
-    timeline: &Timeline,
-    trace_ms: u64,
-) -> u64 {
-    // A higher load consumes the trace faster.
-    let peak_load = workloads
-        .iter()
-        .flat_map(|workload| &workload.load)
-        .map(|point| point.factor)
-        .fold(1.0, f64::max);
-    let mut warmup_ms = (trace_ms as f64 / 3.0 / peak_load) as u64;
-
-    if let Some(fill_ms) = cache_fill_ms(workloads, fleet) {
-        warmup_ms = warmup_ms.min(fill_ms);
-    }
-    for fault in &timeline.windows {
-        warmup_ms = warmup_ms.min(fault.during_ms.start.saturating_sub(START_MS + LEAD_IN_MS));
-    }
-
-    warmup_ms / 1_000 * 1_000
-}
-
-/// Returns how long a trace takes to fill the fleet's caches twice over. Returns `None` if it never does, or if the
-/// trace is not the only workload.
-fn cache_fill_ms(workloads: &[Traffic], fleet: FleetSize<'_>) -> Option<u64> {
-    let [workload] = workloads else { return None };
-    let Arrivals::Recorded { copies, speed, .. } = workload.arrivals else {
-        return None;
-    };
-
-    let mut cache_tokens = 0;
-    for (group, workers) in fleet.groups.iter().zip(fleet.group_sizes) {
-        cache_tokens += group.largest_tier_tokens(fleet.block_tokens) * *workers as u64;
-    }
-
-    let recorded_ms = workload
-        .trace()?
-        .time_to_fill_ms(2 * cache_tokens / copies)?;
-    Some((recorded_ms as f64 / speed) as u64)
 }
 
 /// Returns how long it takes to collect [`STEADY_REQUESTS`], rounded up to whole minutes.

@@ -40,8 +40,6 @@ pub(super) struct FleetSize<'a> {
     pub(super) groups: &'a [WorkerGroup],
     /// Each group's size in this run.
     pub(super) group_sizes: &'a [usize],
-    /// The engines' block size.
-    pub(super) block_tokens: u32,
     /// Whether a fault hits the same fraction of a resized group, rather than the same number of workers.
     pub(super) scales_faults: bool,
     /// All workers that any fault selects by number, in ascending order.

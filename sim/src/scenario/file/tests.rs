@@ -187,7 +187,7 @@ fn a_trace_that_does_not_fit_its_scenario_is_rejected_with_advice() {
     let trace = folder.path().join("t.jsonl");
     let line = |ms| format!("{{\"timestamp\":{ms},\"input_length\":600,\"hash_ids\":[1]}}\n");
     for (last_ms, text, advice) in [
-        ("1e300", "workload.speed = 0.001", "check the unit"),
+        ("86000000", "workload.speed = 0.001", "check the unit"),
         (
             "999",
             "duration = '60s'\nfault = [{ kill = 'w1' }]",
@@ -299,7 +299,7 @@ fn a_trace_is_found_next_to_its_scenario_and_runs_to_its_end() {
     let text = "workload = { trace = 't.jsonl', speed = 2 }\nengine.host_tokens = 5120";
     let scenario = Scenario::parse(text, &folder.path().join("f.toml"), Overrides::default())
         .expect("a valid test");
-    assert_eq!(scenario.measured_ms, START_MS + 1_000..START_MS + 4_000);
+    assert_eq!(scenario.measured_ms, START_MS..START_MS + 4_000);
     assert_eq!(
         scenario
             .plan

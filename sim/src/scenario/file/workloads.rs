@@ -5,9 +5,11 @@
 
 use std::path::Path;
 
+use covey_status::text::escape;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::Overrides;
 use super::decode::deserialize;
 use super::distribution::Domain;
 use super::error::{KeyError, TRACE_OPTION, in_range, suggest};
@@ -43,9 +45,25 @@ pub(super) struct Context<'a> {
     /// The directory against which trace paths are resolved.
     pub(super) folder: &'a Path,
     /// The `--trace` option, which replaces the first workload's sessions.
-    pub(super) trace: Option<&'a Path>,
+    pub(super) trace: Option<Trace>,
     /// Receives progress messages while a request log is read.
     pub(super) progress: Option<fn(&str)>,
+}
+
+/// Reads the trace that `--trace` names. `workloads` is the value of the `workload` key.
+pub(super) fn read_trace_option(
+    workloads: Option<&Value>,
+    overrides: Overrides<'_>,
+) -> Result<Option<Trace>, KeyError> {
+    let first = workloads.map(|value| value.get(0).unwrap_or(value));
+    let options = ReadOptions {
+        model: first.and_then(|workload| workload["trace_model"].as_str()),
+        progress: overrides.progress,
+    };
+    let trace = overrides.trace.map(|path| Trace::read_with(path, options));
+    trace
+        .transpose()
+        .map_err(|error| KeyError::new(TRACE_OPTION, error))
 }
 
 /// Parses the `workload` key, which is a table or a list of tables. If the key is absent, returns the default workload.
@@ -102,12 +120,12 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
         model: keys.trace_model.as_deref(),
         progress: context.progress,
     };
-    let read_trace = |key, path: &Path| {
-        Trace::read_with(path, options).map_err(|error| KeyError::new(key, error))
-    };
-    let trace = match (context.trace, &keys.trace) {
-        (Some(path), _) => Some(read_trace(TRACE_OPTION, path)?),
-        (None, Some(path)) => Some(read_trace("trace", &context.folder.join(path))?),
+    let trace = match (&context.trace, &keys.trace) {
+        (Some(trace), _) => Some(trace.clone()),
+        (None, Some(path)) => {
+            let trace = Trace::read_with(&context.folder.join(path), options);
+            Some(trace.map_err(|error| KeyError::new("trace", error))?)
+        }
         (None, None) if options.model.is_some() => {
             let problem = "needs a request log; set `trace`, or pass --trace";
             return Err(KeyError::new("trace_model", problem));
@@ -118,7 +136,7 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
     let default_name = match &trace {
         Some(trace) => {
             let file_name = trace.path().file_name().unwrap_or_default();
-            file_name.to_string_lossy().into_owned()
+            escape(&file_name.to_string_lossy())
         }
         None if keys.kind.is_none() && is_customized => "custom".to_owned(),
         None => text_of(&serde_json::json!(kind)),

@@ -6,6 +6,7 @@ use covey_mesh::inspection::Hex64;
 use covey_status::trace::{Header, Line, Summary, TracedRequest, VERSION};
 
 use super::*;
+use crate::workload::generate::TOKENS_MAX;
 use crate::workload::lines::tests::written;
 
 const MOONCAKE: &str = r#"{"timestamp": 2000, "input_length": 700, "output_length": 5, "hash_ids": [0, 1], "session": "b"}
@@ -59,7 +60,7 @@ pub(super) fn shared_tokens(one: &ClientRequest, other: &ClientRequest) -> usize
 #[test]
 fn requests_are_read_in_order_of_time() {
     let trace = read(MOONCAKE).expect("a trace");
-    let seen: Vec<_> = (trace.requests.list.iter())
+    let seen: Vec<_> = (trace.requests().list.iter())
         .map(|one| {
             (
                 one.at_us,
@@ -76,7 +77,7 @@ fn requests_are_read_in_order_of_time() {
     ];
     assert_eq!(seen, expected);
     assert_eq!(
-        (trace.requests.block_tokens, trace.warnings()),
+        (trace.requests().block_tokens, trace.warnings()),
         (512, &[][..])
     );
 }
@@ -98,7 +99,7 @@ fn the_block_size_follows_from_the_numbers_of_ids() {
             format!("{{\"timestamp\":0,\"input_length\":{tokens},\"hash_ids\":{ids:?}}}\n")
         };
         let text: String = (1..200).map(|nth| line(nth * 97)).collect();
-        read(&text).map(|trace| trace.requests.block_tokens)
+        read(&text).map(|trace| trace.requests().block_tokens)
     };
     for size in [16, 64, 512, 528] {
         assert_eq!(with(&|tokens| tokens / size).expect("a trace"), size);
@@ -118,7 +119,10 @@ fn errors_name_the_line_and_the_cause() {
         ("", "the file is empty"),
         ("{\"timestamp\": 1}\n", "line 1: no valid `messages`"),
         ("a,b\n", "line 1: invalid JSON"),
-        (&format!("{MOONCAKE}{{}}\n"), "line 4: missing field"),
+        (
+            &format!("{MOONCAKE}{{}}\n{{}}\n"),
+            "lines 4, 5: a field is missing",
+        ),
         (
             &valid.replace("\"version\":1", "\"version\":2"),
             "version 2",
@@ -128,10 +132,7 @@ fn errors_name_the_line_and_the_cause() {
         (&file([traced(Some(9), 1..2, 2.0, 9)]), "line 2: no earlier"),
         (&file([]), "no successful requests"),
         ("a,b\n", "one JSON object on each line"),
-        (
-            &mooncake(0.0, 4_000_000_000, "1"),
-            "line 1: a prompt or a response is too long",
-        ),
+        (&mooncake(0.0, 4_000_000_000, "1"), "line 1: more than"),
         (&mooncake(0.0, 1_000_000, "1"), "no block size fits"),
         (&mooncake(0.0, 1_000, ""), "no block size fits"),
     ] {
@@ -145,12 +146,12 @@ fn a_file_of_a_killed_recorder_is_read_up_to_its_last_whole_line() {
     let text = file([1..3, 3..5].map(|new| traced(None, new, 2.0, 128)));
     let cut = text.find("0000000000000004").expect("a hash");
     let trace = read(&text[..cut]).expect("a trace");
-    assert_eq!(trace.requests.list.len(), 1);
+    assert_eq!(trace.requests().list.len(), 1);
     assert!(
         trace
             .warnings()
             .concat()
-            .contains("last line is incomplete")
+            .contains("line 3: incomplete JSON")
     );
 }
 
@@ -163,7 +164,7 @@ fn prompts_keep_their_lengths_and_their_shared_parts_at_any_density_of_tokens() 
         traced(Some(10), 300..390, 100.0, 3_000),
     ]);
     let trace = read(&text).expect("a trace");
-    let [first, second, other] = &trace.requests.list[..] else {
+    let [first, second, other] = &trace.requests().list[..] else {
         panic!("three requests");
     };
     assert_eq!(
@@ -183,7 +184,8 @@ fn a_response_that_the_next_prompt_does_not_quote_is_not_shared() {
         ..traced(None, 1..11, 10.0, 640)
     };
     let trace = read(&file([reasoning, traced(Some(10), 11..91, 90.0, 5_760)]));
-    let list = &trace.expect("a trace").requests.list;
+    let trace = trace.expect("a trace");
+    let list = &trace.requests().list;
     assert_eq!(shared_tokens(&list[0], &list[1]), 640);
 }
 
@@ -201,9 +203,9 @@ fn failed_requests_and_other_models_are_skipped_with_a_warning() {
         line("large", 499, 3..4),
     ]));
     let trace = trace.expect("a trace");
-    assert_eq!(trace.requests.list.len(), 2);
+    assert_eq!(trace.requests().list.len(), 2);
     let warnings = trace.warnings().concat();
-    assert!(warnings.contains("skipped: 1 of 4") && warnings.contains("only \"large\""));
+    assert!(warnings.contains("skipped: 1 (line 3)") && warnings.contains("only \"large\""));
 }
 
 #[test]
@@ -213,11 +215,13 @@ fn recorded_texts_share_their_common_prefix() {
             "{{\"timestamp\":{at},\"input\":\"{input}\",\"output\":\"\",\"session_id\":\"s\"}}\n"
         )
     };
-    let text = line(5, "a".repeat(600)) + &line(1 << 40, "a".repeat(300) + &"b".repeat(300));
+    let text = line(1 << 50, "a".repeat(600))
+        + &line((1 << 50) + (1 << 40), "a".repeat(300) + &"b".repeat(300));
     let trace = read(&text).expect("a trace");
-    let list = &trace.requests.list;
+    let list = &trace.requests().list;
     assert_eq!(shared_tokens(&list[0], &list[1]), 64);
-    assert_eq!((list[1].at_us, list[1].prompt_tokens), (10_000_000, 150));
+    assert_eq!((list[1].at_us, list[1].prompt_tokens), (60_000_000, 151));
+    assert!(list[1].is_followup && list[0].output_tokens == 1);
 }
 
 #[test]

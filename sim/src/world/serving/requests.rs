@@ -252,6 +252,14 @@ impl World {
             .zones
             .prefer_local_gateways(service.clients.plan(sent), &mut running);
 
+        // Clients that stay with one gateway need the mesh less, so a replay keeps the recorded choices if it can.
+        if let Some(recorded) = sent.request.gateway
+            && usize::from(recorded.count) == nodes
+            && running.contains(&recorded.index.into())
+        {
+            running = vec![recorded.index.into()];
+        }
+
         let mut fallback = None;
         while !running.is_empty() {
             let node = running.swap_remove(self.service().balancer.index(running.len()));

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use covey_status::trace::Fleet;
 use futures_util::future::{join_all, try_join_all};
 use tokio::net::lookup_host;
 
@@ -27,6 +28,7 @@ pub(super) struct Gateways {
     pub(super) block_bytes: u32,
     /// Names of reachable mesh members that are not in `list`.
     pub(super) missing: Vec<String>,
+    pub(super) fleet: Fleet,
 }
 
 /// Contacts every address and returns the distinct gateways. Fails if a host is unreachable, or if the gateways hash
@@ -62,6 +64,9 @@ pub(super) async fn find(admins: &[String], timeout: Duration) -> Result<Gateway
         .map(|peer| peer.name.clone())
         .collect();
 
+    let reports: Vec<_> = found.iter().map(|(_, report)| report).collect();
+    let fleet = super::fleet::describe(&reports);
+
     let list = found.into_iter().map(|(client, report)| Gateway {
         name: printable(&report.status.name),
         client,
@@ -70,6 +75,7 @@ pub(super) async fn find(admins: &[String], timeout: Duration) -> Result<Gateway
         list: list.collect(),
         block_bytes,
         missing: missing.into_iter().collect(),
+        fleet,
     })
 }
 

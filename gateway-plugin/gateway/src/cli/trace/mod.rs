@@ -4,6 +4,7 @@
 //! ends with a complete line, whether the recording times out, is interrupted by a signal, or loses its gateways.
 
 mod file;
+mod fleet;
 mod gateways;
 mod report;
 mod stream;
@@ -46,6 +47,7 @@ pub async fn trace(args: &TraceArgs) -> Result<(bool, String), ToolError> {
             .iter()
             .map(|gateway| gateway.name.clone())
             .collect(),
+        fleet: Some(gateways.fleet.clone()),
     };
 
     let started = Instant::now();

@@ -51,7 +51,11 @@ pub(super) fn text(path: &Path, duration: Duration, totals: &Totals, streams: &[
             text,
             "warning: no generation requests arrived; check --admin and --model"
         ),
-        _ => writeln!(text, "next: covey-sim run --trace {name}"),
+        _ => {
+            let name = name.to_string();
+            let argument = shlex::try_quote(&name).expect("a path should have no null byte");
+            writeln!(text, "next: covey-sim run --trace {argument}")
+        }
     };
     text
 }

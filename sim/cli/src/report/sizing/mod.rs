@@ -282,7 +282,17 @@ fn describe_sizing(sizing: &Sizing, goal: Goal<'_>) -> String {
 /// `[expect]` table that count toward the SLO.
 fn describe_slo(scenario: &Scenario) -> String {
     let target = percent(scenario.slo.target);
-    let mut text = format!("Target: {target} of requests meet the SLO in a steady state");
+    let is_finite = scenario
+        .plan
+        .traffic()
+        .iter()
+        .any(|workload| workload.is_finite());
+    let period = if is_finite {
+        "over the whole measurement"
+    } else {
+        "in a steady state"
+    };
+    let mut text = format!("Target: {target} of requests meet the SLO {period}");
 
     if !scenario.faults.is_empty() {
         text += ", during each fault and afterwards";

@@ -20,9 +20,9 @@ fn to_bytes(lines: &[Value]) -> Vec<u8> {
         .collect()
 }
 
-pub(super) fn read_bytes(bytes: &[u8]) -> (Vec<ClientRequest>, String) {
+pub(crate) fn read_bytes(bytes: &[u8]) -> (Vec<ClientRequest>, String) {
     let trace = Trace::read(written(bytes).path()).expect("a trace");
-    (trace.requests.list.clone(), trace.warnings().join("\n"))
+    (trace.requests().list.clone(), trace.warnings().join("\n"))
 }
 
 fn read(lines: &[Value]) -> (Vec<ClientRequest>, String) {
@@ -55,7 +55,7 @@ fn with_usage(line: Value, prompt: u32, output: u32) -> Value {
     )
 }
 
-pub(super) fn column<T>(requests: &[ClientRequest], field: fn(&ClientRequest) -> T) -> Vec<T> {
+fn column<T>(requests: &[ClientRequest], field: fn(&ClientRequest) -> T) -> Vec<T> {
     requests.iter().map(field).collect()
 }
 
@@ -66,7 +66,7 @@ fn assert_shared(earlier: &ClientRequest, later: &ClientRequest, tokens: usize) 
 }
 
 #[track_caller]
-pub(super) fn assert_mentions(text: &str, parts: &[&str]) {
+pub(crate) fn assert_mentions(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "no {part:?} in: {text}");
     }
@@ -234,10 +234,11 @@ fn bad_lines_are_skipped_and_listed() {
         with_usage(chat(0, "a"), u32::MAX, 1),
     ]));
     bytes.extend(vec![b'x'; (LINE_MIB_MAX << 20) + 9]);
-    bytes.extend(format!("\n{}\n{{\"messages\": [", chat(1, "b")).bytes());
+    bytes.extend(format!("\n{}", chat(1, "b")).repeat(99).bytes());
+    bytes.extend(b"\n{\"path\": \"/health\"}\n{\"messages\": [");
     let (requests, warnings) = read_bytes(&bytes);
 
-    assert_eq!(requests.len(), 2);
+    assert_eq!(requests.len(), 100);
     assert_mentions(
         &warnings,
         &[
@@ -250,7 +251,8 @@ fn bad_lines_are_skipped_and_listed() {
             "line 9: the timestamp is over",
             "line 10: more than",
             "line 11: longer",
-            "line 13: incomplete",
+            "no text are skipped: 1 (line 111)",
+            "line 112: incomplete",
         ],
     );
 }
@@ -265,7 +267,7 @@ fn a_compressed_log_that_is_still_being_written_is_read() {
     let (requests, warnings) = read_bytes(encoder.get_ref());
 
     assert_eq!(requests.len(), 2);
-    assert_mentions(&warnings, &["line 3: incomplete"]);
+    assert_mentions(&warnings, &["line 3: the file is cut off"]);
 }
 
 #[test]
@@ -284,7 +286,7 @@ fn the_selected_model_survives_saving() {
 
     for (model, count) in [(None, 2), (Some("small"), 1), (Some("*"), 3)] {
         let trace = select(model).expect("a trace");
-        assert_eq!(trace.requests.list.len(), count);
+        assert_eq!(trace.requests().list.len(), count);
         assert_eq!(
             serde_json::from_value::<Trace>(json!(trace)).expect("a trace"),
             trace

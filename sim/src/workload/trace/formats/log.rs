@@ -1,18 +1,41 @@
-//! [`Entry`]: what the replay needs from one line of a request log.
+//! Reads request logs: JSON records with OpenAI-style request bodies, or with LiteLLM's standard logging payload.
 //!
 //! Logs have no standard layout, so each value is looked up in several places. LiteLLM's layout is described in its
 //! [logging specification](https://docs.litellm.ai/docs/proxy/logging_spec).
+
+mod prompt;
+#[cfg(test)]
+pub(super) mod tests;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::prefix_tree::{NodeId, PrefixTree, ROOT};
-use super::prompt::{CUT_MARKER, Piece, Prompt, is_empty};
-use super::skipped::SkipReason;
-use super::timestamp;
+use self::prompt::{CUT_MARKER, Prompt, is_empty};
 use crate::workload::generate::TOKENS_MAX;
+use crate::workload::timestamp::{Timestamp, UNITS};
+use crate::workload::trace::entry::{
+    Completeness, Content, Continuation, Entry, LoggedOutput, Session, TEMPLATE_TOKENS, Text,
+};
+use crate::workload::trace::prefix_tree::{PrefixTree, ROOT};
+use crate::workload::trace::skipped::{SkipReason, parse_json};
 
+/// The fields that can hold the time. Start times come first, because a line is usually written when its request ends.
+const TIME_FIELDS: [&str; 13] = [
+    "startTime",
+    "start_time",
+    "started_at",
+    "timestamp_ms",
+    "timestamp",
+    "@timestamp",
+    "time",
+    "ts",
+    "created_at",
+    "created",
+    "timestamp_s",
+    "timestamp_us",
+    "timestamp_days",
+];
 /// Fields that can wrap the request.
 const REQUEST_WRAPPERS: [&str; 6] = [
     "body",
@@ -36,133 +59,85 @@ const GENERATION_CALLS: [&str; 7] = [
 ];
 /// The maximum number of sequences per line, counting batched prompts and `n`.
 const SEQUENCES_MAX: u64 = 4_096;
-/// The tokens that a chat template may add to a prompt's text. They are too few to fill a block.
-pub(super) const TEMPLATE_TOKENS: u64 = 32;
 
-/// A successful text generation request.
-#[derive(Default)]
-pub(super) struct Entry {
-    pub(super) line_number: usize,
-    pub(super) at_us: u64,
-    pub(super) model: Option<String>,
-    /// A hash of the team or the API key.
-    pub(super) tenant: Option<u64>,
-    /// The last node of each sequence's prompt. Only batched prompts and `n` result in more than one.
-    pub(super) tips: Vec<NodeId>,
-    /// If set, the tips cover only the tools and the instructions.
-    pub(super) continuation: Option<Continuation>,
-    /// A hash of the ID by which later requests can continue the response.
-    pub(super) response_id: Option<u64>,
-    /// The prompt length that the engine reported.
-    pub(super) prompt_tokens: Option<u64>,
-    pub(super) output: LoggedOutput,
-    pub(super) has_media: bool,
-    pub(super) content: LoggedContent,
-}
+/// Interprets a record, and adds its prompts to `tree`.
+pub(super) fn parse(
+    record: &[u8],
+    line_number: usize,
+    tree: &mut PrefixTree,
+) -> Result<Entry, SkipReason> {
+    let line = Line::new(parse_json(record)?);
+    line.check_is_replayable()?;
 
-/// How much of a prompt the log contains.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum LoggedContent {
-    #[default]
-    Complete,
-    /// The logger marked content as removed, or the text is too short for the token count.
-    Partial,
-    /// Different prompts were logged with this text, so the text does not even identify a conversation.
-    Ambiguous,
-}
+    let mut header = Prompt::new(line_number);
+    header.add_header(line.parameters());
+    let mut prompts = line.prompts(line_number)?;
+    let time = line.time()?;
 
-/// The new input of a request that refers to its history by `previous_response_id`.
-pub(super) struct Continuation {
-    pub(super) response_id: u64,
-    pub(super) pieces: Vec<Piece>,
-}
+    let choices = count(&line.parameters()["n"]).unwrap_or(1);
+    let sequences = choices.saturating_mul(prompts.len() as u64);
+    let output = line.output(sequences);
 
-/// What a line reveals about the output length of each sequence, in tokens.
-#[derive(Clone, Copy, Default)]
-pub(super) enum LoggedOutput {
-    /// The engine reported the length, or `ignore_eos` enforced it.
-    Exact(u64),
-    /// An estimate from the response text.
-    Text(f64),
-    /// Only the request's limit is known.
-    AtMost(u64),
-    #[default]
-    Unknown,
-}
-
-impl Entry {
-    /// Interprets a line, and adds its prompts to `tree`.
-    pub(super) fn parse(
-        line: Value,
-        line_number: usize,
-        tree: &mut PrefixTree,
-    ) -> Result<Self, SkipReason> {
-        let line = Line::new(line);
-        line.check_is_replayable()?;
-
-        let mut header = Prompt::new(line_number);
-        header.add_header(line.parameters());
-        let mut prompts = line.prompts(line_number)?;
-
-        let objects: Vec<_> = line.request.iter().chain(&line.response).collect();
-        let at_us = timestamp::find_us(&objects)?;
-
-        let choices = count(&line.parameters()["n"]).unwrap_or(1);
-        let sequences = choices.saturating_mul(prompts.len() as u64);
-        let output = line.output(sequences);
-
-        // Usage is a total over all prompts in a batch, so it does not give their lengths.
-        let prompt_tokens = line.prompt_tokens().filter(|_| prompts.len() == 1);
-        if sequences > SEQUENCES_MAX
-            || prompt_tokens.is_some_and(|tokens| tokens > TOKENS_MAX)
-            || prompts
-                .iter()
-                .any(|prompt| prompt.estimated_tokens() > TOKENS_MAX as f64)
-            || matches!(output, LoggedOutput::Exact(tokens) if tokens > TOKENS_MAX)
-        {
-            return Err(SkipReason::TooLarge);
-        }
-
-        let continuation =
-            text(&line.parameters()["previous_response_id"]).map(|id| Continuation {
-                response_id: hash_response_id(id),
-                pieces: std::mem::take(&mut prompts[0].pieces),
-            });
-        let header_tip = tree.insert(ROOT, &header.pieces);
-        let tips: Vec<_> = prompts
+    // Usage is a total over all prompts in a batch, so it does not give their lengths.
+    let prompt_tokens = line.prompt_tokens().filter(|_| prompts.len() == 1);
+    if sequences > SEQUENCES_MAX
+        || prompt_tokens.is_some_and(|tokens| tokens > TOKENS_MAX)
+        || prompts
             .iter()
-            .map(|prompt| tree.insert(header_tip, &prompt.pieces))
-            .collect();
-
-        // A continuation's token count includes a history that its line does not repeat.
-        let tokens_max = header.tokens_max + prompts[0].tokens_max + TEMPLATE_TOKENS as f64;
-        let is_too_short = continuation.is_none()
-            && prompt_tokens.is_some_and(|tokens| tokens as f64 > tokens_max);
-        let content = if is_too_short || header.is_incomplete || prompts[0].is_incomplete {
-            LoggedContent::Partial
-        } else {
-            LoggedContent::Complete
-        };
-
-        let metadata = line.field("metadata");
-        let tenant = text(&metadata["user_api_key_team_id"])
-            .or_else(|| text(&metadata["user_api_key_hash"]));
-        let model = text(line.field("model_group")).or_else(|| text(line.field("model")));
-
-        Ok(Self {
-            line_number,
-            at_us,
-            model: model.map(str::to_owned),
-            tenant: tenant.map(|name| xxh3_64(name.as_bytes())),
-            tips: tips.repeat(choices as usize),
-            continuation,
-            response_id: text(&line.response_body()["id"]).map(hash_response_id),
-            prompt_tokens,
-            output,
-            has_media: prompts[0].has_media,
-            content,
-        })
+            .any(|prompt| prompt.estimated_tokens() > TOKENS_MAX as f64)
+        || matches!(output, LoggedOutput::Exact(tokens) if tokens > TOKENS_MAX)
+    {
+        return Err(SkipReason::TooLarge);
     }
+
+    let continuation = text(&line.parameters()["previous_response_id"]).map(|id| Continuation {
+        response_id: hash_response_id(id),
+        pieces: std::mem::take(&mut prompts[0].pieces),
+    });
+    let header_tip = tree.insert(ROOT, &header.pieces);
+    let tips: Vec<_> = prompts
+        .iter()
+        .map(|prompt| tree.insert(header_tip, &prompt.pieces))
+        .collect();
+
+    // A continuation's token count includes a history that its line does not repeat.
+    let tokens_max = header.tokens_max + prompts[0].tokens_max + TEMPLATE_TOKENS as f64;
+    let is_too_short =
+        continuation.is_none() && prompt_tokens.is_some_and(|tokens| tokens as f64 > tokens_max);
+    let completeness = if is_too_short || header.is_incomplete || prompts[0].is_incomplete {
+        Completeness::Partial
+    } else {
+        Completeness::Complete
+    };
+
+    let metadata = line.field("metadata");
+    let tenant =
+        text(&metadata["user_api_key_team_id"]).or_else(|| text(&metadata["user_api_key_hash"]));
+    let model = text(line.field("model_group")).or_else(|| text(line.field("model")));
+    let session = line.transcript().map(|(id, _)| xxh3_64(id.as_bytes()));
+
+    Ok(Entry {
+        line_number,
+        time,
+        model: model.map(Into::into),
+        tenant: tenant.map(|name| xxh3_64(name.as_bytes())),
+        session: session.map_or(Session::Unknown, Session::Conversation),
+        prompt_tokens,
+        output,
+        content: Content::Text(Text {
+            tips: tips.repeat(choices as usize).into(),
+            continuation: continuation.map(Box::new),
+            response_id: text(&line.response_body()["id"]).map(hash_response_id),
+            has_media: prompts[0].has_media,
+            completeness,
+        }),
+    })
+}
+
+/// Returns whether an object has a prompt of its own.
+pub(super) fn has_prompt(object: &Value) -> bool {
+    let fields = ["messages", "prompt", "input"];
+    fields.iter().any(|name| !is_empty(&object[name]))
 }
 
 /// A line's JSON objects. Each list goes from the outermost wrapper to the body, and is never empty.
@@ -194,21 +169,45 @@ impl Line {
 
     /// Returns the object that has parameters such as `tools` and `max_tokens`.
     fn parameters(&self) -> &Value {
-        let has_prompt = |layer: &&Value| {
-            ["messages", "prompt", "input"]
-                .iter()
-                .any(|name| !is_empty(&layer[name]))
-        };
-        let body = self
-            .request
-            .iter()
-            .rfind(has_prompt)
-            .unwrap_or(&self.request[0]);
+        let body = self.request.iter().rfind(|layer| has_prompt(layer));
+        let body = body.unwrap_or(&self.request[0]);
         body.get("model_parameters").unwrap_or(body)
     }
 
     fn response_body(&self) -> &Value {
         &self.response[self.response.len() - 1]
+    }
+
+    /// Returns the first valid timestamp.
+    fn time(&self) -> Result<Timestamp, SkipReason> {
+        let mut reason = SkipReason::NoTimestamp;
+        for layer in self.request.iter().chain(&self.response) {
+            for field in TIME_FIELDS.iter().filter(|field| !layer[field].is_null()) {
+                let suffix = field.strip_prefix("timestamp_");
+                let unit = UNITS.iter().find(|(name, _)| Some(*name) == suffix);
+                let unit_us = unit.map(|(_, us)| *us);
+
+                let time = match layer[field].as_f64() {
+                    Some(number) => Timestamp::from_number(number, unit_us),
+                    None => text(&layer[field]).and_then(|text| Timestamp::parse(text, unit_us)),
+                };
+                match time {
+                    Some(time) => return Ok(time),
+                    None => reason = SkipReason::InvalidTimestamp,
+                }
+            }
+        }
+        Err(reason)
+    }
+
+    /// Returns the session ID and the output of a plain-text transcript, as in LMCache's logs. Its `input` does not show
+    /// where a turn ends, so only the ID can link the turns.
+    fn transcript(&self) -> Option<(&str, &str)> {
+        let line = &self.request[0];
+        if !line["input"].is_string() || !line["timestamp"].is_number() {
+            return None;
+        }
+        Some((text(&line["session_id"])?, line["output"].as_str()?))
     }
 
     /// Rejects calls for which no engine generated text.
@@ -227,15 +226,26 @@ impl Line {
         Ok(())
     }
 
-    fn is_generation(&self) -> bool {
-        // A base URL or a custom route says nothing about the call.
-        let api_path = ["path", "url", "endpoint"]
+    /// Returns the request's URL paths, without their queries.
+    fn paths(&self) -> impl Iterator<Item = &str> {
+        ["path", "url", "endpoint"]
             .iter()
             .filter_map(|name| text(self.field(name))?.split('?').next())
             .map(|path| path.trim_end_matches('/'))
+    }
+
+    /// Returns whether the request went to a path such as `/health`.
+    fn is_other_path(&self) -> bool {
+        self.paths().next().is_some() && !self.paths().any(is_generation_call)
+    }
+
+    fn is_generation(&self) -> bool {
+        // A base URL or a custom route says nothing about the call.
+        let api_path = self
+            .paths()
             .find(|path| path.contains("/v1/") || path.ends_with("embeddings"));
         if let Some(call) = text(self.field("call_type")).or(api_path) {
-            return GENERATION_CALLS.iter().any(|ending| call.ends_with(ending));
+            return is_generation_call(call);
         }
 
         // The Embeddings and Responses APIs both call their prompt `input`.
@@ -275,6 +285,11 @@ impl Line {
             return plain_prompts(self.field("prompt"), line_number);
         } else if messages.is_null() && self.prompt_tokens().is_some() {
             prompt.add_missing();
+        } else if self.field("method") == "GET"
+            || self.is_other_path()
+            || self.request[0]["input"] == ""
+        {
+            return Err(SkipReason::NotGeneration);
         } else {
             return Err(SkipReason::NoPrompt);
         }
@@ -320,7 +335,11 @@ impl Line {
         match limit {
             Some(tokens) if parameters["ignore_eos"] == true => LoggedOutput::Exact(tokens),
             Some(tokens) => LoggedOutput::AtMost(tokens),
-            None => LoggedOutput::Unknown,
+            None => self
+                .transcript()
+                .map_or(LoggedOutput::Unknown, |(_, output)| {
+                    LoggedOutput::Text(covey_engine::tokens_in(output.len()).into())
+                }),
         }
     }
 }
@@ -348,6 +367,10 @@ fn take_field(object: &mut Value, names: &[&str]) -> Option<Value> {
         .as_str()
         .and_then(|text| serde_json::from_str(text).ok());
     Some(parsed.map_or(value, Value::Object))
+}
+
+fn is_generation_call(call: &str) -> bool {
+    GENERATION_CALLS.iter().any(|ending| call.ends_with(ending))
 }
 
 fn has_failed(layer: &Value) -> bool {

@@ -1,4 +1,4 @@
-//! [`PrefixTree`]: the distinct prompt prefixes in a request log, and their conversion to simulated blocks.
+//! [`PrefixTree`]: the distinct prompt prefixes in a trace, and their conversion to simulated blocks.
 //!
 //! Each node is one [`Piece`], and a prompt is identified by its last node, the *tip*. The first request that uses a
 //! node *places* it at a range of token positions. Prompts thus keep their reported lengths without a tokenizer, and
@@ -10,15 +10,35 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::prompt::{Piece, PieceKind};
-
 /// Tokens per simulated block.
 pub(super) const BLOCK_TOKENS: u32 = 64;
+/// The assumed length of an image, an audio clip or a file, if the log has no token counts.
+pub(super) const MEDIA_TOKENS: f64 = 1_000.0;
 /// The empty prefix.
 pub(super) const ROOT: NodeId = NodeId(0);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct NodeId(usize);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct NodeId(u32);
+
+/// A part of a prompt.
+#[derive(Clone, Debug)]
+pub(super) struct Piece {
+    pub(super) hash: u64,
+    pub(super) estimated_tokens: f64,
+    pub(super) kind: PieceKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum PieceKind {
+    /// Text from the client.
+    Input,
+    /// Text that the model generated in an earlier turn.
+    Reply,
+    /// Part of a completion prompt. The bytes are kept, because an earlier prompt can end anywhere within them.
+    Plain(Box<[u8]>),
+    /// Media, or content that is missing from the log. Its estimated length is only a guess.
+    Opaque,
+}
 
 pub(super) struct Node {
     parent: NodeId,
@@ -36,6 +56,10 @@ impl Node {
     pub(super) fn end(&self) -> u32 {
         self.position.as_ref().map_or(0, |position| position.end)
     }
+
+    pub(super) const fn is_placed(&self) -> bool {
+        self.position.is_some()
+    }
 }
 
 pub(super) struct PrefixTree {
@@ -45,34 +69,54 @@ pub(super) struct PrefixTree {
 
 impl PrefixTree {
     pub(super) fn node(&self, id: NodeId) -> &Node {
-        &self.nodes[id.0]
+        &self.nodes[id.0 as usize]
     }
 
     /// Appends pieces to the prefix that ends at `tip`, and returns the new tip.
     pub(super) fn insert(&mut self, mut tip: NodeId, pieces: &[Piece]) -> NodeId {
         for piece in pieces {
-            let parent = tip;
-            let hash = chain(self.node(parent).hash, piece.hash);
-            let estimated_end = self.node(parent).estimated_end + piece.estimated_tokens;
-
-            tip = *self.by_hash.entry(hash).or_insert_with(|| {
-                self.nodes.push(Node {
-                    parent,
-                    hash,
-                    kind: piece.kind.clone(),
-                    estimated_end,
-                    position: None,
-                });
-                NodeId(self.nodes.len() - 1)
-            });
+            tip = self.insert_node(tip, chain(self.node(tip).hash, piece.hash), piece);
         }
         tip
     }
 
+    /// Appends a block whose hash already identifies its whole prefix, and returns its node.
+    pub(super) fn insert_block(&mut self, parent: NodeId, hash: u64) -> NodeId {
+        let block = Piece {
+            hash,
+            estimated_tokens: BLOCK_TOKENS.into(),
+            kind: PieceKind::Input,
+        };
+        self.insert_node(parent, hash, &block)
+    }
+
+    fn insert_node(&mut self, parent: NodeId, hash: u64, piece: &Piece) -> NodeId {
+        let estimated_end = self.node(parent).estimated_end + piece.estimated_tokens;
+        *self.by_hash.entry(hash).or_insert_with(|| {
+            self.nodes.push(Node {
+                parent,
+                hash,
+                kind: piece.kind.clone(),
+                estimated_end,
+                position: None,
+            });
+            NodeId(self.nodes.len() as u32 - 1)
+        })
+    }
+
+    /// Returns the node of a block from [`Self::insert_block`].
+    pub(super) fn find(&self, hash: u64) -> Option<NodeId> {
+        self.by_hash.get(&hash).copied()
+    }
+
+    /// Returns a prompt's nodes from its tip to [`ROOT`].
+    pub(super) fn ancestors(&self, tip: NodeId) -> impl Iterator<Item = NodeId> {
+        std::iter::successors(Some(tip), |id| (*id != ROOT).then(|| self.node(*id).parent))
+    }
+
     /// Returns a prompt's nodes in order, starting with [`ROOT`].
     pub(super) fn path(&self, tip: NodeId) -> Vec<NodeId> {
-        let parent = |id: &NodeId| (*id != ROOT).then(|| self.node(*id).parent);
-        let mut path: Vec<_> = std::iter::successors(Some(tip), parent).collect();
+        let mut path: Vec<_> = self.ancestors(tip).collect();
         path.reverse();
         path
     }
@@ -144,7 +188,7 @@ impl PrefixTree {
             let scale = if is_opaque { opaque_scale } else { text_scale };
             let start = position.round() as u32;
             position += scale * self.estimated_tokens(id);
-            self.nodes[id.0].position = Some(start..position.round() as u32);
+            self.nodes[id.0 as usize].position = Some(start..position.round() as u32);
         }
         reported_tokens.unwrap_or(position.round() as u64)
     }
@@ -168,7 +212,7 @@ impl PrefixTree {
 
     /// Returns how many leading nodes of a path have been placed. The root always counts.
     fn placed_count(&self, path: &[NodeId]) -> usize {
-        path.partition_point(|id| self.node(*id).position.is_some())
+        path.partition_point(|id| self.node(*id).is_placed())
     }
 
     fn estimated_tokens(&self, id: NodeId) -> f64 {
@@ -190,6 +234,15 @@ impl Default for PrefixTree {
             nodes: vec![root],
             by_hash: HashMap::new(),
         }
+    }
+}
+
+/// Returns a piece of unknown length that is unique to one line.
+pub(super) const fn missing_piece(line_number: usize) -> Piece {
+    Piece {
+        hash: line_number as u64,
+        estimated_tokens: 1.0,
+        kind: PieceKind::Opaque,
     }
 }
 

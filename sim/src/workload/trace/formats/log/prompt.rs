@@ -7,10 +7,10 @@ use covey_engine::TOKEN_BYTES;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::workload::trace::prefix_tree::{MEDIA_TOKENS, Piece, PieceKind, missing_piece};
+
 /// The maximum size of a piece of text.
 const PIECE_BYTES: usize = 256;
-/// The assumed length of an image, an audio clip or a file, if the log has no token counts.
-pub(super) const MEDIA_TOKENS: f64 = 1_000.0;
 /// Request fields that precede the messages, or that partition the engine's cache.
 const HEADER_FIELDS: [&str; 5] = [
     "cache_salt",
@@ -57,26 +57,6 @@ pub(super) const CUT_MARKER: &str =
     "...truncated by litellm, this logger does not support large content";
 /// What LiteLLM's spend logs put in the middle of a long string, followed by the number of removed characters.
 const GAP_MARKER: &str = "... (litellm_truncated skipped ";
-
-/// A part of a prompt.
-#[derive(Clone, Debug)]
-pub(super) struct Piece {
-    pub(super) hash: u64,
-    pub(super) estimated_tokens: f64,
-    pub(super) kind: PieceKind,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum PieceKind {
-    /// Text from the client.
-    Input,
-    /// Text that the model generated in an earlier turn.
-    Reply,
-    /// Part of a completion prompt. The bytes are kept, because an earlier prompt can end anywhere within them.
-    Plain(Box<[u8]>),
-    /// Media, or content that is missing from the log. Its estimated length is only a guess.
-    Opaque,
-}
 
 /// A prompt under construction.
 #[derive(Default)]
@@ -262,15 +242,6 @@ impl Prompt {
         } else {
             PieceKind::Input
         }
-    }
-}
-
-/// Returns a piece of unknown length that is unique to one line.
-pub(super) const fn missing_piece(line_number: usize) -> Piece {
-    Piece {
-        hash: line_number as u64,
-        estimated_tokens: 1.0,
-        kind: PieceKind::Opaque,
     }
 }
 

@@ -6,7 +6,7 @@
 //! is embedded in the next prompt, so only prompts count as reusable.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use covey_crdt::limits::BLOCK_UNITS_MAX;
@@ -14,15 +14,15 @@ use serde::Deserialize;
 use walkdir::WalkDir;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{ReadOptions, TOKENS_MAX};
 use crate::workload::error::{TraceError, TraceProblem};
-use crate::workload::lines::{BYTE_ORDER_MARK, open_decompressed};
-use crate::workload::{ClientRequest, RequestRole, Requests};
+use crate::workload::generate::TOKENS_MAX;
+use crate::workload::lines::{open_decompressed, peek};
+use crate::workload::trace::ReadOptions;
+use crate::workload::trace::conversations::Conversations;
+use crate::workload::{ClientRequest, RequestRole};
 
 /// Where a tar archive has the text `ustar`.
 const TAR_MAGIC_OFFSET: usize = 257;
-/// How much of a file is searched for the keys of a session.
-const HEAD_BYTES: u64 = 8 * 1024;
 /// The number of files between two progress messages.
 const PROGRESS_FILES: usize = 200;
 
@@ -61,16 +61,16 @@ struct Entry {
 }
 
 /// Returns whether a file that starts with these bytes holds sessions, either directly or as an archive.
-pub(super) fn is_recognized(head: &[u8]) -> bool {
+pub(in crate::workload::trace) fn is_recognized(head: &[u8]) -> bool {
     is_archive(head) || is_session(head)
 }
 
 /// Reads every session in a folder and its subfolders.
-pub(super) fn read_folder(
+pub(in crate::workload::trace) fn read_folder(
     folder: &Path,
     options: ReadOptions<'_>,
     warnings: &mut Vec<String>,
-) -> Result<Requests, TraceError> {
+) -> Result<Conversations, TraceError> {
     let mut files = Files::new();
     for entry in WalkDir::new(folder).follow_links(true) {
         let entry = entry.map_err(|error| io_error(folder, error.into()))?;
@@ -83,17 +83,18 @@ pub(super) fn read_folder(
     to_requests(folder, files, options, warnings)
 }
 
-/// Reads a tar archive, or a file with one or more sessions. `content` is the decompressed file at `path`.
-pub(super) fn read_file(
+/// Reads a tar archive, or a file with one or more sessions. `content` is the file at `path`, and starts with `head`.
+pub(in crate::workload::trace) fn read_file(
     path: &Path,
-    mut content: impl BufRead,
+    head: &[u8],
+    content: impl Read,
     options: ReadOptions<'_>,
     warnings: &mut Vec<String>,
-) -> Result<Requests, TraceError> {
+) -> Result<Conversations, TraceError> {
     let unreadable = |error| io_error(path, error);
     let mut files = Files::new();
 
-    if is_archive(content.fill_buf().map_err(unreadable)?) {
+    if is_archive(head) {
         let mut archive = tar::Archive::new(content);
         for entry in archive.entries().map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
@@ -113,10 +114,11 @@ fn is_archive(head: &[u8]) -> bool {
         .is_some_and(|rest| rest.starts_with(b"ustar"))
 }
 
-/// Looks for two keys that no other format has together. In a logged prompt, their quotes would be escaped.
+/// Looks for two arrays that no other format has together. In a logged prompt, their names' quotes would be escaped.
 fn is_session(head: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(head);
-    text.contains("\"requests\"") && text.contains("\"hash_ids\"")
+    let mut text = String::from_utf8_lossy(head).into_owned();
+    text.retain(|character| !character.is_whitespace());
+    text.contains("\"requests\":[") && text.contains("\"hash_ids\":[")
 }
 
 fn is_json_name(path: &Path) -> bool {
@@ -132,22 +134,15 @@ fn io_error(path: &Path, error: io::Error) -> TraceError {
 fn add_file(
     files: &mut Files,
     path: &Path,
-    mut content: impl Read,
+    content: impl Read,
     options: ReadOptions<'_>,
 ) -> Result<(), TraceError> {
-    // A single read is not enough, because a decompressor may return only a few bytes.
-    let mut head = Vec::new();
-    let mut limited = content.by_ref().take(HEAD_BYTES);
-    limited
-        .read_to_end(&mut head)
-        .map_err(|error| io_error(path, error))?;
+    let (head, content) = peek(content).map_err(|error| io_error(path, error))?;
     if !is_session(&head) {
         return Ok(());
     }
-    let head = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&head);
 
-    // The JSON parser reads byte by byte, which is fast only on a `BufReader`.
-    let sessions = serde_json::Deserializer::from_reader(BufReader::new(head.chain(content)))
+    let sessions = serde_json::Deserializer::from_reader(content)
         .into_iter()
         .collect::<Result<_, _>>()
         .map_err(|error| TraceError::in_json_file(path, error))?;
@@ -165,7 +160,7 @@ fn to_requests(
     files: Files,
     options: ReadOptions<'_>,
     warnings: &mut Vec<String>,
-) -> Result<Requests, TraceError> {
+) -> Result<Conversations, TraceError> {
     if options.model.is_some() {
         return Err(TraceError::new(source, TraceProblem::ModelNotSelectable));
     }
@@ -179,13 +174,17 @@ fn to_requests(
         conversations: 0,
         block_salt: 0,
     };
-    let mut list = Vec::new();
+    let mut conversations = Conversations::new(block_tokens);
     for (path, sessions) in files {
         for session in sessions {
             let turns = converter
                 .session(session)
                 .map_err(|problem| TraceError::new(&path, problem))?;
-            list.extend(turns);
+            let mut previous = None;
+            for mut turn in turns {
+                previous = Some(conversations.link(&mut turn, previous));
+                conversations.requests.list.push(turn);
+            }
         }
     }
 
@@ -195,7 +194,7 @@ fn to_requests(
                 .to_owned(),
         );
     }
-    Ok(Requests { block_tokens, list })
+    Ok(conversations)
 }
 
 /// Turns sessions into requests, and keeps the IDs of different sessions apart.

@@ -129,11 +129,17 @@ fn a_short_read_does_not_drop_a_session_from_an_archive() {
     let archive = archive.into_inner().expect("an archive");
 
     // The first read ends just after the entry's header of 512 bytes.
-    let content = BufReader::with_capacity(520, &archive[..]);
+    let content = io::BufReader::with_capacity(520, &archive[..]);
     let options = ReadOptions::default();
-    let requests = read_file(Path::new("a.tar"), content, options, &mut Vec::new());
+    let requests = read_file(
+        Path::new("a.tar"),
+        &archive,
+        content,
+        options,
+        &mut Vec::new(),
+    );
 
-    assert_eq!(requests.expect("a session").list.len(), 2);
+    assert_eq!(requests.expect("a session").requests.list.len(), 2);
 }
 
 #[test]
