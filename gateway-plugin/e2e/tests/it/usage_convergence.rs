@@ -49,15 +49,17 @@ async fn send(gateway: &Process) -> reqwest::Response {
     .await
 }
 
-/// Sends requests to the gateways in turn.
-async fn overload(gateways: &[Process], seconds: u64) {
+/// Sends requests to the gateways in turn. Returns how many were accepted.
+async fn overload(gateways: &[Process], seconds: u64) -> u32 {
+    let mut accepted = 0;
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
         for gateway in gateways {
-            send(gateway).await;
+            accepted += u32::from(send(gateway).await.status().is_success());
             sleep(PAUSE).await;
         }
     }
+    accepted
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,14 +70,15 @@ async fn usage_converges_after_one_link_was_cut() {
     let (switch, gateways) = start_behind_switch(&mesh, &worker, &keys).await;
 
     // Empty the bucket.
+    let first_request_at = Instant::now();
     for gateway in gateways.iter().cycle().take(60 * REQUESTS_PER_S as usize) {
         send(gateway).await;
     }
 
     switch.cut_link(0, 1);
-    overload(&gateways, if is_full() { 40 } else { 15 }).await;
+    let mut accepted = overload(&gateways, if is_full() { 40 } else { 15 }).await;
     switch.heal();
-    overload(&gateways, 5).await;
+    accepted += overload(&gateways, 5).await;
 
     // Let the bucket refill a little, because the header shows 0 for a debt of any size.
     sleep(Duration::from_secs(5)).await;
@@ -95,8 +98,12 @@ async fn usage_converges_after_one_link_was_cut() {
     let highest = *remaining.iter().max().unwrap();
     assert!(lowest > 0, "a gateway locks the tenant out: {remaining:?}");
     assert!(f64::from(highest - lowest) <= tolerance, "{remaining:?}");
+
+    // On a busy machine, the client can be too slow to spend what the bucket gains.
+    let gained = REQUESTS_PER_S * first_request_at.elapsed().as_secs() as u32;
+    let unspent = gained.saturating_sub(accepted);
     assert!(
-        highest < 30 * REQUESTS_PER_S,
-        "usage was forgotten: {remaining:?}"
+        highest < unspent + 25 * REQUESTS_PER_S,
+        "usage was forgotten: {remaining:?}, with {unspent} unspent"
     );
 }
