@@ -245,10 +245,21 @@ impl World {
             self.change_replica_id(slot_index, after_ms);
         }
 
-        if had_workers && !self.has_workers(slot_index) && reason != NewReplicaId::ClockStepped {
+        if had_workers && self.has_empty_past(slot_index) && reason != NewReplicaId::ClockStepped {
             let message = format!("gw-{slot_index} discarded its replica, but kept its time");
             self.report_violation("I24", message);
         }
+    }
+
+    /// Returns whether a gateway has no workers and no ops from before its replica ID. The workers alone prove nothing,
+    /// because the gateway may just have removed the last one.
+    fn has_empty_past(&self, slot_index: usize) -> bool {
+        let node = self.slots[slot_index].node.as_ref();
+        let has_earlier_ops = node.is_some_and(|node| {
+            let mut writers = node.vector().replica_ids();
+            writers.any(|(writer, _)| writer != node.replica_id())
+        });
+        !has_earlier_ops && !self.has_workers(slot_index)
     }
 
     /// Returns whether a gateway's replica has any worker.
