@@ -102,6 +102,7 @@ impl World {
         state.sent = [(0, 0); 3];
         state.worker_list = WorkerList::default();
         state.local_loads.clear();
+        state.local_registers.clear();
         state.peer_loads.clear();
         state.local_pending.clear();
         state.peer_pending = PeerPending::default();
@@ -199,6 +200,7 @@ impl World {
             latest_time: state.latest_time,
             worker_list: state.worker_list.clone(),
             local_loads: state.local_loads.clone(),
+            local_registers: state.local_registers.clone(),
             peer_loads: state.peer_loads.clone(),
             local_pending: state.local_pending.clone(),
             peer_pending: state.peer_pending.clone(),
@@ -263,6 +265,7 @@ impl World {
         state.high_water = HighWater::default();
         state.worker_list = copy.worker_list;
         state.local_loads = copy.local_loads;
+        state.local_registers = copy.local_registers;
         state.peer_loads = copy.peer_loads;
         state.local_pending = copy.local_pending;
         state.peer_pending = copy.peer_pending;
@@ -274,13 +277,13 @@ impl World {
         for peer in copy.linked {
             self.handle(slot, Input::Link(Link::Down(peer)));
         }
-        self.end_restored_requests(slot);
+        self.withdraw_restored_router(slot);
         self.start_subscribers(slot);
         self.handle(slot, Input::Elapsed);
     }
 
-    /// Withdraws the load of the requests in a snapshot, whose connections have not survived.
-    fn end_restored_requests(&mut self, slot: usize) {
+    /// Withdraws the load and the registers in a snapshot. It has no router, so nothing would keep them up to date.
+    fn withdraw_restored_router(&mut self, slot: usize) {
         if self.service.is_none() {
             return;
         }
@@ -288,6 +291,9 @@ impl World {
         for worker in std::mem::take(&mut self.slots[slot].local_loads).into_keys() {
             let load = Load::default();
             self.handle(slot, Input::Local(Local::Load { worker, load }));
+        }
+        for register in std::mem::take(&mut self.slots[slot].local_registers).into_values() {
+            self.handle(slot, Input::Local(Local::Register(register.removed())));
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use covey_crdt::id::{GatewayName, ReplicaId, WorkerId};
 use covey_crdt::timestamp::MeshMs;
-use covey_mesh::input::{Input, Load, Local, MonoTime};
+use covey_mesh::input::{Input, Load, Local, MonoTime, Register};
 use covey_mesh::node::Node;
 
 use super::disks::Disk;
@@ -60,6 +60,7 @@ pub(super) struct MachineSnapshot {
     pub(super) latest_time: MeshMs,
     pub(super) worker_list: WorkerList,
     pub(super) local_loads: BTreeMap<WorkerId, Load>,
+    pub(super) local_registers: BTreeMap<String, Register>,
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
     pub(super) local_pending: LocalPending,
     pub(super) peer_pending: PeerPending,
@@ -108,6 +109,8 @@ pub(super) struct Slot {
     /// The workers that the current process was told to list.
     pub(super) worker_list: WorkerList,
     pub(super) local_loads: BTreeMap<WorkerId, Load>,
+    /// The registers that the current process's router has written, by name.
+    pub(super) local_registers: BTreeMap<String, Register>,
     /// Load registers of peers as the host received them.
     pub(super) peer_loads: BTreeMap<(ReplicaId, WorkerId), Load>,
     pub(super) local_pending: LocalPending,
@@ -165,6 +168,7 @@ impl Slot {
             high_water: HighWater::default(),
             worker_list: WorkerList::default(),
             local_loads: BTreeMap::new(),
+            local_registers: BTreeMap::new(),
             peer_loads: BTreeMap::new(),
             local_pending: LocalPending::new(),
             peer_pending: PeerPending::default(),

@@ -81,7 +81,7 @@ struct Contest {
     /// The computed tokens of the new conversations that the rival has started and completed. Follow-ups do not count,
     /// because a cache hit may overtake a request that waits for room in the cache.
     rival_tokens: u64,
-    /// The number of those conversations.
+    /// How many of those conversations started after a newcomer's credit, which only later service can balance.
     rival_requests: u32,
     /// When the tenant last started a request, or else when the contest began.
     started_us: u64,
@@ -168,7 +168,7 @@ impl Contests {
                 } else {
                     tokens
                 };
-                contest.rival_requests += 1;
+                contest.rival_requests += u32::from(!is_credit);
                 contest.overtaking_requests +=
                     u32::from(started_us > contest.started_us + CREDIT_US);
             }

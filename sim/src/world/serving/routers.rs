@@ -128,6 +128,10 @@ impl World {
             if let Local::Load { worker, load } = &update {
                 self.slots[node].local_loads.insert(worker.clone(), *load);
             }
+            if let Local::Register(register) = &update {
+                let registers = &mut self.slots[node].local_registers;
+                registers.insert(register.name.to_string(), register.clone());
+            }
             if let Local::Pending(sets) = &update
                 && self.options.checks > Checks::Off
             {
