@@ -9,7 +9,7 @@ use serde::de::{SeqAccess, Visitor};
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
 
-use super::error::{TraceError, TraceProblem};
+use super::error::{LINE_MIB_MAX, TraceError, TraceProblem};
 use super::lines::Lines;
 
 /// How a file arranges its records.
@@ -24,10 +24,12 @@ pub(super) enum Layout {
 }
 
 /// Why a record's bytes are not available.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Damage {
+    #[error("longer than {LINE_MIB_MAX} MiB")]
     TooLong,
     /// The file ends within the record, for example because it is still being written.
+    #[error("the file is cut off")]
     CutOff,
 }
 

@@ -38,7 +38,6 @@ pub struct Trace {
     /// See [`ReadOptions::model`].
     model: Option<String>,
     conversations: Arc<Conversations>,
-    warnings: Vec<String>,
     start_times: StartTimes,
     fleet: Option<Arc<RecordedFleet>>,
 }
@@ -71,13 +70,12 @@ impl Trace {
             path: path.to_owned(),
             model: options.model.map(str::to_owned),
             conversations: Arc::default(),
-            warnings: Vec::new(),
             start_times: StartTimes::Unknown,
             fleet: None,
         };
 
         let conversations = if path.is_dir() {
-            weka::read_folder(path, options, &mut trace.warnings)?
+            weka::read_folder(path, options)?
         } else {
             let opened = open_decompressed(path).and_then(peek);
             let (head, content) = opened.map_err(|error| in_file(TraceProblem::Io(error)))?;
@@ -86,7 +84,7 @@ impl Trace {
             }
 
             if weka::is_recognized(&head) {
-                weka::read_file(path, &head, content, options, &mut trace.warnings)?
+                weka::read_file(path, &head, content, options)?
             } else {
                 let entries = formats::read(path, &head, content, options)?;
                 trace.convert(entries, options).map_err(in_file)?
@@ -107,12 +105,8 @@ impl Trace {
         options: ReadOptions<'_>,
     ) -> Result<Conversations, TraceProblem> {
         entries.resolve_times()?;
-        self.warnings = entries.skipped.report(entries.list.len())?;
-        if let Some(summary) = self
-            .warnings
-            .first()
-            .filter(|text| text.starts_with("skipped"))
-        {
+        let skipped = entries.skipped.report(entries.list.len())?;
+        if let Some(summary) = skipped.first().filter(|text| text.starts_with("skipped")) {
             options.report(&format!("warning: {}: {summary}", self.path.display()));
         }
 
@@ -125,8 +119,8 @@ impl Trace {
             Some(_) => StartTimes::Coarse,
             None => StartTimes::Precise,
         };
-        self.warnings.append(&mut entries.warnings);
-        Ok(replay::to_conversations(entries, &mut self.warnings))
+        entries.warnings.splice(..0, skipped);
+        Ok(replay::to_conversations(entries))
     }
 
     /// Returns the fleet that served the requests, if `covey trace` has recorded it.
@@ -152,7 +146,7 @@ impl Trace {
     /// Returns warnings about missing or skipped requests, and about assumptions made while reading the file.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
-        &self.warnings
+        &self.conversations.warnings
     }
 
     /// Returns the path of the file.

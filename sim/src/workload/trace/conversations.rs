@@ -7,6 +7,8 @@ use crate::workload::{ClientRequest, Requests};
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Conversations {
     pub(super) requests: Requests,
+    /// What the requests leave out of the file, or add to it.
+    pub(super) warnings: Vec<String>,
     /// The index of each conversation's first request.
     first_turns: Vec<usize>,
     /// For each request, the index of its conversation's next one.

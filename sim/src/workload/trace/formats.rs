@@ -15,7 +15,7 @@ use super::ReadOptions;
 use super::entries::Entries;
 use super::skipped::SkipReason;
 use crate::workload::error::{TraceError, TraceProblem};
-use crate::workload::records::{Damage, Layout};
+use crate::workload::records::Layout;
 
 /// The amount of JSON between two progress messages.
 const PROGRESS_BYTES: usize = 250_000_000;
@@ -44,7 +44,7 @@ pub(super) fn read(
         let record = match record {
             Ok(record) => record,
             Err(damage) => {
-                entries.skipped.add(number, damage.into());
+                entries.skipped.add(number, SkipReason::Damaged(damage));
                 return Ok(());
             }
         };
@@ -57,7 +57,7 @@ pub(super) fn read(
 
         let parsed = match format.get_or_insert_with(|| JsonFormat::detect(record)) {
             JsonFormat::Covey(reader) => return reader.read(record, number, &mut entries),
-            JsonFormat::Mooncake(reader) => reader.parse(record, number),
+            JsonFormat::Mooncake => mooncake::parse(record, number),
             JsonFormat::Log => log::parse(record, number, &mut entries.tree),
         };
         entries.add(number, parsed);
@@ -66,10 +66,10 @@ pub(super) fn read(
 
     match format {
         Some(JsonFormat::Covey(reader)) => reader.finish(&mut entries),
-        Some(JsonFormat::Mooncake(_)) if options.model.is_some() => {
+        Some(JsonFormat::Mooncake) if options.model.is_some() => {
             return Err(in_file(TraceProblem::ModelNotSelectable));
         }
-        Some(JsonFormat::Mooncake(reader)) => reader.finish(&mut entries).map_err(in_file)?,
+        Some(JsonFormat::Mooncake) => mooncake::finish(&mut entries).map_err(in_file)?,
         Some(JsonFormat::Log) | None => {}
     }
     Ok(entries)
@@ -77,7 +77,7 @@ pub(super) fn read(
 
 enum JsonFormat {
     Covey(covey::Reader),
-    Mooncake(mooncake::Reader),
+    Mooncake,
     Log,
 }
 
@@ -86,20 +86,11 @@ impl JsonFormat {
     fn detect(first_record: &[u8]) -> Self {
         let record: Value = serde_json::from_slice(first_record).unwrap_or_default();
         if record["hash_ids"].is_array() && record["input_length"].is_number() {
-            Self::Mooncake(mooncake::Reader::default())
+            Self::Mooncake
         } else if record["covey_trace"].is_object() && !log::has_prompt(&record) {
             Self::Covey(covey::Reader::default())
         } else {
             Self::Log
-        }
-    }
-}
-
-impl From<Damage> for SkipReason {
-    fn from(damage: Damage) -> Self {
-        match damage {
-            Damage::TooLong => Self::TooLong,
-            Damage::CutOff => Self::CutOff,
         }
     }
 }

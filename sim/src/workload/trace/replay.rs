@@ -25,7 +25,7 @@ const ASSUMED_LIMIT_MAX: u64 = 2_048;
 const QUOTED_FRACTION_MIN: f64 = 0.7;
 
 /// Converts entries, which must be in chronological order, and reports the assumptions that this requires.
-pub(super) fn to_conversations(mut entries: Entries, warnings: &mut Vec<String>) -> Conversations {
+pub(super) fn to_conversations(mut entries: Entries) -> Conversations {
     mark_ambiguous(&mut entries.list);
     let mut replay = Replay {
         density: token_density(&entries.list, &entries.tree),
@@ -33,6 +33,7 @@ pub(super) fn to_conversations(mut entries: Entries, warnings: &mut Vec<String>)
         conversations: Conversations::new(entries.block_tokens.unwrap_or(BLOCK_TOKENS)),
         ..Replay::default()
     };
+    replay.conversations.warnings = entries.warnings;
     if entries
         .list
         .iter()
@@ -58,6 +59,7 @@ pub(super) fn to_conversations(mut entries: Entries, warnings: &mut Vec<String>)
     replay.assign_blocks();
 
     let total = replay.conversations.requests.list.len();
+    let warnings = &mut replay.conversations.warnings;
     for (assumption, count) in replay.assumptions {
         let assumption = assumption.describe(replay.density);
         warnings.push(format!("{assumption} ({count} of {total} requests)"));

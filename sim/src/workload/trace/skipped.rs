@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 
-use crate::workload::error::{LINE_MIB_MAX, TraceProblem};
+use crate::workload::error::TraceProblem;
 use crate::workload::generate::TOKENS_MAX;
+use crate::workload::records::Damage;
 
 /// The maximum number of line numbers to list per reason.
 const LISTED_LINES_MAX: usize = 20;
@@ -24,14 +25,12 @@ pub(super) enum SkipReason {
     Incomplete,
     #[error("a field is missing or has another type than in the format of the first line")]
     WrongFields,
-    #[error("the file is cut off")]
-    CutOff,
+    #[error(transparent)]
+    Damaged(Damage),
     #[error("the number of fields differs from the header")]
     WrongFieldCount,
     #[error("a length is not a whole number of tokens")]
     InvalidLength,
-    #[error("longer than {LINE_MIB_MAX} MiB")]
-    TooLong,
     #[error("no valid `messages`, `prompt` or `input`")]
     NoPrompt,
     #[error("no `timestamp`")]

@@ -10,6 +10,7 @@ use csv::{ByteRecord, Reader, ReaderBuilder, Terminator, Trim};
 use crate::workload::error::TraceProblem;
 use crate::workload::generate::TOKENS_MAX;
 use crate::workload::number::{DecimalMark, parse_number};
+use crate::workload::records::Damage;
 use crate::workload::timestamp::{Timestamp, UNITS};
 use crate::workload::trace::entries::Entries;
 use crate::workload::trace::entry::{Entry, LoggedOutput, Session};
@@ -190,7 +191,7 @@ impl Header {
                 Ok(true) => rows.add(&row, line_number, entries),
                 Ok(false) => break,
                 Err(error) if is_unexpected_end(&error) => {
-                    entries.skipped.add(line_number + 1, SkipReason::CutOff);
+                    entries.add(line_number + 1, Err(SkipReason::Damaged(Damage::CutOff)));
                     break;
                 }
                 Err(error) => return Err(TraceProblem::Io(error.into())),

@@ -69,7 +69,6 @@ pub(in crate::workload::trace) fn is_recognized(head: &[u8]) -> bool {
 pub(in crate::workload::trace) fn read_folder(
     folder: &Path,
     options: ReadOptions<'_>,
-    warnings: &mut Vec<String>,
 ) -> Result<Conversations, TraceError> {
     let mut files = Files::new();
     for entry in WalkDir::new(folder).follow_links(true) {
@@ -80,7 +79,7 @@ pub(in crate::workload::trace) fn read_folder(
             add_file(&mut files, path, content, options)?;
         }
     }
-    to_requests(folder, files, options, warnings)
+    to_requests(folder, files, options)
 }
 
 /// Reads a tar archive, or a file with one or more sessions. `content` is the file at `path`, and starts with `head`.
@@ -89,7 +88,6 @@ pub(in crate::workload::trace) fn read_file(
     head: &[u8],
     content: impl Read,
     options: ReadOptions<'_>,
-    warnings: &mut Vec<String>,
 ) -> Result<Conversations, TraceError> {
     let unreadable = |error| io_error(path, error);
     let mut files = Files::new();
@@ -106,7 +104,7 @@ pub(in crate::workload::trace) fn read_file(
     } else {
         add_file(&mut files, path, content, options)?;
     }
-    to_requests(path, files, options, warnings)
+    to_requests(path, files, options)
 }
 
 fn is_archive(head: &[u8]) -> bool {
@@ -159,7 +157,6 @@ fn to_requests(
     source: &Path,
     files: Files,
     options: ReadOptions<'_>,
-    warnings: &mut Vec<String>,
 ) -> Result<Conversations, TraceError> {
     if options.model.is_some() {
         return Err(TraceError::new(source, TraceProblem::ModelNotSelectable));
@@ -189,7 +186,7 @@ fn to_requests(
     }
 
     if converter.block_salt != 0 {
-        warnings.push(
+        conversations.warnings.push(
             "the hash IDs are local to each session, so sessions share no prefix, not even a system prompt"
                 .to_owned(),
         );

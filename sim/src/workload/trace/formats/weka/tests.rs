@@ -131,13 +131,7 @@ fn a_short_read_does_not_drop_a_session_from_an_archive() {
     // The first read ends just after the entry's header of 512 bytes.
     let content = io::BufReader::with_capacity(520, &archive[..]);
     let options = ReadOptions::default();
-    let requests = read_file(
-        Path::new("a.tar"),
-        &archive,
-        content,
-        options,
-        &mut Vec::new(),
-    );
+    let requests = read_file(Path::new("a.tar"), &archive, content, options);
 
     assert_eq!(requests.expect("a session").requests.list.len(), 2);
 }
