@@ -1,7 +1,7 @@
 //! Loads a trace: recorded requests for the simulator to replay.
 //!
-//! Every trace takes the same path. One of the [`formats`] turns bytes into an [`entry`] per request. [`entries`] then
-//! chooses and times them, and [`replay`] links their turns and gives them block IDs. Only WEKA's sessions skip these
+//! Every trace takes the same path. One of the `formats` turns bytes into an `entry` per request. `entries` then
+//! chooses and times them, and `replay` links their turns and gives them block IDs. Only WEKA's sessions skip these
 //! steps, because they state their conversations and have no arrival times.
 
 mod conversations;
