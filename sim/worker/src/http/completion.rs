@@ -1,8 +1,9 @@
-//! [`Completion`]: parses a chat or text completion request, and turns it into a job for the engine model.
+//! [`Completion`]: parses an inference request, and turns it into a job for the engine model.
 //!
 //! The response text is decided here, before the engine runs. It is either a *script*, which the client supplies in
 //! `covey_script`, or generated from the prompt. Like real engines, the parser ignores unknown fields.
 
+use axum::http::StatusCode;
 use covey_engine::Job;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -14,6 +15,7 @@ use super::route::Route;
 use super::template::{Message, render};
 use super::tokenize::Tokenization;
 use super::transfer::{Transfer, TransferFields};
+use super::{messages_api, responses_api};
 
 /// Response length for a request with neither a script nor `max_tokens`. Matches OpenAI's text completions.
 const OUTPUT_TOKENS_DEFAULT: u32 = 16;
@@ -58,7 +60,29 @@ struct TextBody {
     options: Options,
 }
 
-/// Fields that chat and text completions have in common.
+#[derive(Deserialize)]
+struct MessagesBody {
+    #[serde(default)]
+    system: Value,
+    messages: Vec<Value>,
+    tools: Option<Value>,
+    #[serde(flatten)]
+    options: Options,
+}
+
+#[derive(Deserialize)]
+struct ResponsesBody {
+    #[serde(default)]
+    instructions: Value,
+    input: Value,
+    tools: Option<Value>,
+    max_output_tokens: Option<u32>,
+    previous_response_id: Option<String>,
+    #[serde(flatten)]
+    options: Options,
+}
+
+/// Fields that the APIs have in common.
 #[derive(Deserialize)]
 struct Options {
     model: Option<String>,
@@ -103,7 +127,7 @@ pub fn chat_job(body: &[u8]) -> Result<Job, ApiError> {
 }
 
 impl Completion {
-    /// Parses a request body, chooses the response text, and tokenizes both. Every error has status 400.
+    /// Parses a request body, chooses the response text, and tokenizes both.
     pub(super) fn parse(
         route: Route,
         body: &[u8],
@@ -112,6 +136,8 @@ impl Completion {
         let (prompt, options) = match route {
             Route::Chat => parse_chat(body)?,
             Route::Text => parse_text(body)?,
+            Route::Messages => parse_messages(body)?,
+            Route::Responses => parse_responses(body)?,
         };
         options.validate()?;
 
@@ -194,20 +220,54 @@ impl Prompt {
     }
 }
 
-/// Parses a chat completion body, and renders its messages with the built-in chat template.
+/// Parses a chat completion body.
 fn parse_chat(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
     let chat: ChatBody = parse_json(body)?;
-    if chat.messages.is_empty() {
+    let prompt = render_chat(&chat.messages, chat.tools.as_ref())?;
+
+    let mut options = chat.options;
+    options.max_tokens = chat.max_completion_tokens.or(options.max_tokens);
+    Ok((prompt, options))
+}
+
+/// Parses a body of the Messages API.
+fn parse_messages(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
+    let request: MessagesBody = parse_json(body)?;
+    let messages = messages_api::conversation(&request.system, &request.messages);
+    let prompt = render_chat(&messages, request.tools.as_ref())?;
+    Ok((prompt, request.options))
+}
+
+/// Parses a body of the Responses API.
+fn parse_responses(body: &[u8]) -> Result<(Prompt, Options), ApiError> {
+    let request: ResponsesBody = parse_json(body)?;
+    if request.previous_response_id.is_some() {
+        let message = "this worker stores no responses: send the whole conversation as input";
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            Some("previous_response_id"),
+            message,
+        ));
+    }
+
+    let messages = responses_api::conversation(&request.instructions, &request.input);
+    let prompt = render_chat(&messages, request.tools.as_ref())?;
+
+    let mut options = request.options;
+    options.max_tokens = request.max_output_tokens;
+    Ok((prompt, options))
+}
+
+/// Renders messages with the built-in chat template.
+fn render_chat(messages: &[Message], tools: Option<&Value>) -> Result<Prompt, ApiError> {
+    if messages.is_empty() {
         let message = "messages is empty: send at least one message";
         return Err(ApiError::bad_request("messages", message));
     }
 
-    let text = render(&chat.messages, chat.tools.as_ref())
-        .map_err(|error| ApiError::bad_request("messages", &error.to_string()))?;
-
-    let mut options = chat.options;
-    options.max_tokens = chat.max_completion_tokens.or(options.max_tokens);
-    Ok((Prompt::Text(text), options))
+    render(messages, tools)
+        .map(Prompt::Text)
+        .map_err(|error| ApiError::bad_request("messages", &error.to_string()))
 }
 
 /// Parses a text completion body.

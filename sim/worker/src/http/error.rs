@@ -49,6 +49,19 @@ impl ApiError {
         json!({"error": {"message": self.message, "type": kind, "param": self.param, "code": code}})
     }
 
+    /// Returns the error in the format of Anthropic's API.
+    pub(super) fn into_messages_response(self) -> Response {
+        let kind = match self.status.as_u16() {
+            404 => "not_found_error",
+            413 => "request_too_large",
+            503 => "overloaded_error",
+            500.. => "api_error",
+            _ => "invalid_request_error",
+        };
+        let body = json!({"type": "error", "error": {"type": kind, "message": self.message}});
+        (self.status, Json(body)).into_response()
+    }
+
     /// Returns a 200 response whose event stream contains only this error.
     pub(super) fn to_event_stream(&self) -> Response {
         let events = format!("data: {}\n\ndata: [DONE]\n\n", self.body());

@@ -34,6 +34,12 @@ pub(super) fn routes(server: Arc<Server>) -> Router {
             "/v1/completions",
             post(|server, headers, body| complete(Route::Text, server, headers, body)),
         )
+        .route("/v1/messages", post(create_message))
+        .route("/v1/messages/count_tokens", post(count_tokens))
+        .route(
+            "/v1/responses",
+            post(|server, headers, body| complete(Route::Responses, server, headers, body)),
+        )
         .route(
             "/v1/chat/completions/render",
             post(|server, body| render(Route::Chat, server, body)),
@@ -120,6 +126,22 @@ async fn complete(
         Ok(reply.into_stream())
     } else {
         Ok(Json(reply.into_json().await?).into_response())
+    }
+}
+
+async fn create_message(server: State<Arc<Server>>, headers: HeaderMap, body: Body) -> Response {
+    let result = complete(Route::Messages, server, headers, body).await;
+    result.unwrap_or_else(ApiError::into_messages_response)
+}
+
+async fn count_tokens(State(server): State<Arc<Server>>, body: Body) -> Response {
+    let request = body
+        .map_err(ApiError::from)
+        .and_then(|body| Completion::parse(Route::Messages, &body, &server.tokenizer));
+
+    match request {
+        Ok(request) => Json(json!({"input_tokens": request.job.prompt_tokens()})).into_response(),
+        Err(error) => error.into_messages_response(),
     }
 }
 

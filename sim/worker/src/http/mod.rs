@@ -2,8 +2,9 @@
 //!
 //! | route | purpose |
 //! |---|---|
-//! | `/v1/chat/completions`, `/v1/completions` | inference, with or without streaming |
-//! | either route with `/render` appended | the prompt's token IDs |
+//! | `/v1/chat/completions`, `/v1/completions`, `/v1/messages`, `/v1/responses` | inference, with or without streaming |
+//! | the first two routes with `/render` appended | the prompt's token IDs |
+//! | `/v1/messages/count_tokens` | the prompt's length |
 //! | `/v1/models`, `/kv_event_sources`, `/health`, `/metrics` | discovery and monitoring |
 //! | `/v1/load_lora_adapter`, `/sleep`, `/reset_prefix_cache` and related routes | vLLM's operator commands |
 //! | `/covey/transfer/{id}` | KV transfers for prefill/decode (P/D) disaggregation |
@@ -26,11 +27,14 @@ mod error;
 mod handlers;
 mod kv;
 mod manual_clock;
+mod messages_api;
 mod metrics;
 mod models;
+mod outcome;
 mod ranks;
 mod reply;
 mod response_text;
+mod responses_api;
 mod route;
 mod template;
 mod tokenize;

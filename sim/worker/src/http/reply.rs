@@ -2,6 +2,7 @@
 //!
 //! The response text is known in advance. The engine's events only determine when each part is sent.
 
+use std::fmt::Write as _;
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,7 +16,9 @@ use serde_json::{Value, json};
 use super::completion::Completion;
 use super::driver::RequestHandle;
 use super::error::ApiError;
+use super::outcome::Outcome;
 use super::route::Route;
+use super::{messages_api, responses_api};
 
 /// A response that is being generated. Dropping it cancels the request.
 pub(super) struct Reply {
@@ -31,6 +34,8 @@ pub(super) struct Reply {
     sent_bytes: usize,
     /// How many token IDs were already sent.
     sent_ids: usize,
+    /// How many events of the Messages or Responses API were already sent.
+    sent_events: usize,
     has_ended: bool,
 }
 
@@ -46,6 +51,8 @@ impl Reply {
         let id_prefix = match request.route {
             Route::Chat => "chatcmpl",
             Route::Text => "cmpl",
+            Route::Messages => "msg",
+            Route::Responses => "resp",
         };
 
         Self {
@@ -59,6 +66,7 @@ impl Reply {
             omits_cached_tokens,
             sent_bytes: 0,
             sent_ids: 0,
+            sent_events: 0,
             has_ended: false,
             request,
             handle,
@@ -93,6 +101,8 @@ impl Reply {
                 ("chat.completion", json!({"index": 0, "message": message}))
             }
             Route::Text => ("text_completion", json!({"index": 0, "text": text})),
+            Route::Messages => return Ok(messages_api::body(&self.outcome())),
+            Route::Responses => return Ok(responses_api::body(&self.outcome())),
         };
         let choice = self.with_token_ids(choice, self.request.job.output_tokens());
         let choice = with_finish_reason(choice, Some(self.request.response.finish_reason));
@@ -157,22 +167,39 @@ impl Reply {
     /// Returns the events for output token number `emitted`, counting from 1.
     fn token_events(&mut self, emitted: u32) -> String {
         let mut text = String::new();
-        if emitted == 1 && self.request.route == Route::Chat {
-            // A chat stream opens with an event that only contains the role.
-            let choice = json!({"index": 0, "delta": {"role": "assistant", "content": ""}});
-            text = self.chunk(choice, None);
+        if emitted == 1 {
+            text = self.opening_events();
         }
 
         let piece = self.take_text(emitted);
-        if !piece.is_empty() || self.request.returns_ids {
-            let choice = match self.request.route {
-                Route::Chat => json!({"index": 0, "delta": {"content": piece}}),
-                Route::Text => json!({"index": 0, "text": piece}),
-            };
-            let choice = self.with_token_ids(choice, emitted);
-            text.push_str(&self.chunk(choice, None));
+        if piece.is_empty() && !self.request.returns_ids {
+            return text;
         }
-        text
+
+        let choice = match self.request.route {
+            Route::Chat => json!({"index": 0, "delta": {"content": piece}}),
+            Route::Text => json!({"index": 0, "text": piece}),
+            Route::Messages => return text + &self.named(vec![messages_api::text_event(&piece)]),
+            Route::Responses => {
+                let event = responses_api::text_event(&self.outcome(), &piece);
+                return text + &self.named(vec![event]);
+            }
+        };
+        let choice = self.with_token_ids(choice, emitted);
+        text + &self.chunk(choice, None)
+    }
+
+    /// Returns the events that precede the first text.
+    fn opening_events(&mut self) -> String {
+        match self.request.route {
+            Route::Chat => {
+                let choice = json!({"index": 0, "delta": {"role": "assistant", "content": ""}});
+                self.chunk(choice, None)
+            }
+            Route::Text => String::new(),
+            Route::Messages => self.named(messages_api::opening_events(&self.outcome())),
+            Route::Responses => self.named(responses_api::opening_events(&self.outcome())),
+        }
     }
 
     /// Returns the events that end a stream: any unsent text, the finish reason, the usage if requested, and `[DONE]`.
@@ -185,6 +212,12 @@ impl Reply {
         let choice = match self.request.route {
             Route::Chat => json!({"index": 0, "delta": {}}),
             Route::Text => json!({"index": 0, "text": ""}),
+            Route::Messages => {
+                return text + &self.named(messages_api::closing_events(&self.outcome()));
+            }
+            Route::Responses => {
+                return text + &self.named(responses_api::closing_events(&self.outcome()));
+            }
         };
         let choice = self.with_token_ids(choice, self.request.job.output_tokens());
         text.push_str(&self.chunk(choice, Some(self.request.response.finish_reason)));
@@ -197,11 +230,42 @@ impl Reply {
         text + "data: [DONE]\n\n"
     }
 
-    const fn chunk_object(&self) -> &'static str {
-        match self.request.route {
-            Route::Chat => "chat.completion.chunk",
-            Route::Text => "text_completion",
+    fn chunk_object(&self) -> &'static str {
+        if self.request.route == Route::Chat {
+            "chat.completion.chunk"
+        } else {
+            "text_completion"
         }
+    }
+
+    fn outcome(&self) -> Outcome<'_> {
+        let request = &self.request;
+        Outcome {
+            id: &self.id,
+            created: self.created,
+            model: &self.model,
+            text: &request.response.text,
+            is_truncated: request.tokens_max.is_some()
+                && request.response.finish_reason == "length",
+            prompt_tokens: request.job.prompt_tokens(),
+            cached_tokens: (!self.omits_cached_tokens).then_some(self.cached_tokens),
+            output_tokens: request.job.output_tokens(),
+        }
+    }
+
+    /// Formats events of the Messages or Responses API, which are named after their `type`.
+    fn named(&mut self, events: Vec<Value>) -> String {
+        let mut text = String::new();
+        for mut event in events {
+            if self.request.route == Route::Responses {
+                event["sequence_number"] = self.sent_events.into();
+            }
+            self.sent_events += 1;
+
+            let name = event["type"].as_str().unwrap_or_default();
+            let _ = write!(text, "event: {name}\ndata: {event}\n\n");
+        }
+        text
     }
 
     /// Formats a choice as one server-sent event.
@@ -277,8 +341,9 @@ pub(super) fn render_body(request: &Completion, model: &str) -> Value {
     });
 
     // The text completions API accepts batches, so its result is a list.
-    match request.route {
-        Route::Chat => tokenized,
-        Route::Text => json!([tokenized]),
+    if request.route == Route::Text {
+        json!([tokenized])
+    } else {
+        tokenized
     }
 }

@@ -1,4 +1,4 @@
-//! [`Route`]: the two completion endpoints, which differ in their request and response formats.
+//! [`Route`]: the inference endpoints, which differ in their request and response formats.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
@@ -6,4 +6,8 @@ pub(super) enum Route {
     Chat,
     /// `/v1/completions`
     Text,
+    /// `/v1/messages`
+    Messages,
+    /// `/v1/responses`
+    Responses,
 }

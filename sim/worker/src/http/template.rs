@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use covey_engine::TOKEN_BYTES;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The length of every image in a prompt, whatever its size, as in Gemma 3.
@@ -50,6 +50,23 @@ pub(super) fn render(messages: &[Message], tools: Option<&Value>) -> Result<Stri
 }
 
 impl Message {
+    /// Creates a message from content in the Messages or Responses API: a string, a block, or a list of blocks.
+    pub(super) fn from_blocks(role: &str, content: &Value) -> Self {
+        let parts = match content {
+            Value::Array(blocks) => blocks.iter().map(chat_part).collect(),
+            Value::Object(_) => json!([chat_part(content)]),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => content.clone(),
+        };
+
+        Self {
+            role: role.to_owned(),
+            content: parts,
+            name: None,
+            tool_calls: None,
+            tool_call_id: None,
+        }
+    }
+
     /// Appends a header line with the role, then the content and any tool calls. `index` is only used in errors.
     fn render(&self, index: usize, text: &mut String) -> Result<(), RenderError> {
         text.push_str("<|im_start|>");
@@ -93,6 +110,26 @@ impl Message {
             }
         }
         Ok(())
+    }
+}
+
+/// Converts a content block into a part of a chat message. A block without text or an image, such as a tool call, becomes
+/// its JSON.
+fn chat_part(block: &Value) -> Value {
+    if block["text"].is_string() {
+        return json!({"text": block["text"]});
+    }
+
+    // Clients move this marker from turn to turn, and it is not part of the prompt.
+    let mut block = block.clone();
+    if let Some(fields) = block.as_object_mut() {
+        fields.remove("cache_control");
+    }
+
+    if block["type"] == "image" || block["type"] == "input_image" {
+        json!({"image_url": {"url": block.to_string()}})
+    } else {
+        json!({"text": block.to_string()})
     }
 }
 

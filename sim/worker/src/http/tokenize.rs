@@ -90,6 +90,8 @@ fn tokenize_body(tokenizer: &Tokenizer, route: Route, body: &[u8]) -> Result<Vec
     let (api, prompt_field) = match route {
         Route::Chat => (Api::Chat, "messages"),
         Route::Text => (Api::Completions, "prompt"),
+        Route::Messages => (Api::Messages, "messages"),
+        Route::Responses => (Api::Responses, "input"),
     };
 
     tokenizer
