@@ -55,7 +55,10 @@ impl Gateway {
             Arc::clone(&keys),
         ));
         let lifecycle = Arc::new(Lifecycle::new(Arc::clone(&covey), Arc::clone(&gate)));
-        let services = Arc::new(Services::new(Arc::clone(&config)));
+        let services = Arc::new(Services::new(
+            Arc::clone(&config),
+            Arc::clone(covey.router()),
+        ));
         let telemetry = Arc::new(Telemetry::new(&initial));
 
         let frontend = Arc::new(Frontend {

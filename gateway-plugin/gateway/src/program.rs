@@ -209,7 +209,7 @@ struct LogGuards {
     _traces: Option<otel::Exporting>,
 }
 
-/// Installs the global logger and, if `traces.endpoint` is set, the OpenTelemetry exporter.
+/// Installs the global logger and, if there is a collector for traces, the OpenTelemetry exporter.
 #[cfg(feature = "otel")]
 fn start_logging(config: &Config) -> Result<LogGuards, otel::StartError> {
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());

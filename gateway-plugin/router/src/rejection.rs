@@ -10,7 +10,7 @@ use crate::workers::Ineligible;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// No worker serves the model. Fault: the client.
-    #[error("The model {name:?} does not exist. Known models: {}.", known.join(", "))]
+    #[error("The model {name:?} does not exist. Known models: {}.", if known.is_empty() { "none".to_owned() } else { known.join(", ") })]
     UnknownModel {
         /// The name in the request, shortened to 256 characters.
         name: String,

@@ -136,7 +136,7 @@ impl Router {
         let after = self.fleet_snapshot();
         if after
             .workers()
-            .any(|worker| worker.description().base().is_none())
+            .any(|worker| !worker.description().has_known_models())
         {
             self.dispatcher.record_new_workers();
         }

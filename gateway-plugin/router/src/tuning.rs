@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `rules/busy.toml` | `stream_weight=0`, `moved_weight=0`, `estimates_progress=false` |
 //! | `rules/few-slots.toml` | `busy_weight=0`, `short_samples_max=0` |
+//! | `rules/unstated-slots.toml` | `avoidable_wait_weight=0` |
 //! | `rules/added-worker.toml` | `repaying_factor=0` |
 //! | `rules/slow-worker.toml` | `slowness_max=1` |
 //! | `rules/mixed-lengths.toml` | `evicted_weight=0`, `uncached_weight=1` |
@@ -52,9 +53,12 @@ pub struct Tuning {
     /// queues even out quickly, whereas capacity spent on recomputation is lost.
     #[serde(rename = "moved_weight")]
     pub moved_weight: f64,
-    /// The weight of the time spent waiting for a free slot in the engine.
+    /// The weight of the time spent waiting in an engine whose slots or KV cache are full.
     #[serde(rename = "busy_weight")]
     pub busy_weight: f64,
+    /// The extra weight of that wait, relative to `busy_weight`, while nearly all other requests can start at once.
+    #[serde(rename = "avoidable_wait_weight")]
+    pub avoidable_wait_weight: f64,
     /// The expected future uses of a shared prefix per use in about the last 25 s. The cost of prefilling the prefix on
     /// another worker is amortized over these uses.
     #[serde(rename = "repaying_factor")]
@@ -169,6 +173,7 @@ impl Tuning {
         request_tokens: 128.0,
         moved_weight: 6.0,
         busy_weight: 1.0,
+        avoidable_wait_weight: 7.0,
         repaying_factor: 1.0,
         tokens_per_sample: 1_024,
         short_samples_max: 8,

@@ -94,7 +94,7 @@ impl Recorder {
         let list = engine
             .send(Method::GET, "/v1/models", None)
             .await
-            .map(|body| ModelList::parse(&body));
+            .map(|body| ModelList::parse(&body).filter(|list| !list.cards.is_empty()));
         let (model, list) = match (engine.worker.models.first(), list) {
             (Some(model), list) => (model.clone(), list.ok().flatten()),
             (None, Ok(Some(list))) => (list.cards[0].name.clone(), Some(list)),

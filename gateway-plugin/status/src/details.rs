@@ -10,7 +10,7 @@ use std::sync::Arc;
 use covey_crdt::id::WorkerId;
 use covey_mesh::input::counted_restarts;
 use covey_router::Router;
-use covey_router::engine::{EngineKind, Report, SGLANG, VLLM};
+use covey_router::engine::{EngineKind, Report};
 use covey_router::index::UnknownRule;
 use covey_router::prediction::{Diagnosis, FeedState, Mismatch};
 use covey_router::workers::{Ineligible, ModelCard, Pool, Worker};
@@ -154,6 +154,9 @@ impl WorkerDetails {
             Some(_) => engine_advice(description.engine, &diagnosis),
             None => Vec::new(),
         };
+        if description.serves_nothing {
+            advice.push("the engine has no model to serve, so it gets no requests".to_owned());
+        }
         let has_admission_control =
             base_model.is_some_and(|model| !is_admission_control_off(&router.config(), model));
         if has_admission_control && let Some(report) = worker.last_report() {
@@ -241,7 +244,7 @@ fn engine_advice(engine: &EngineKind, diagnosis: &Diagnosis) -> Vec<String> {
 }
 
 /// Explains which metrics closed-loop admission control lacks, and what to do. Returns `None` if it lacks none.
-fn admission_advice(engine: &'static EngineKind, report: &Report) -> Option<String> {
+fn admission_advice(engine: &EngineKind, report: &Report) -> Option<String> {
     if report.supports_feedback() {
         return None;
     }
@@ -257,7 +260,7 @@ fn admission_advice(engine: &'static EngineKind, report: &Report) -> Option<Stri
         missing.push("prefix cache counters");
     }
 
-    let remedy = if *engine == VLLM || engine.is_version_of(&SGLANG) {
+    let remedy = if engine.reports.can_support_feedback() {
         format!(
             "if this lasts after the worker has served a request, {}, and check that no proxy filters /metrics",
             engine.advice.metrics
@@ -391,6 +394,8 @@ impl SelfCheckView {
 #[cfg(test)]
 mod tests {
     use covey_router::engine::Requests;
+
+    use covey_router::engine::SGLANG;
 
     use super::*;
 

@@ -154,7 +154,7 @@ impl ModelView {
                 is_admission_control_off: is_admission_control_off(&router.config(), pool.name()),
                 has_unaddressed_ranks: fleet
                     .resolve(pool.workers())
-                    .any(|worker| worker.unaddressed_ranks_warning().is_some()),
+                    .any(|worker| worker.ranks_warning().is_some()),
                 usage,
                 routing_mode: base_model
                     .map_or_else(String::new, |model| model.routing_mode().to_string()),

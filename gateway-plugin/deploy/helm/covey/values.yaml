@@ -42,7 +42,7 @@ imagePullSecrets: []
 # Additional Covey settings, structured as in docs/covey.toml. Changing them triggers a rolling restart.
 config: {}
 #   slo: {ttft: 2s, tpot: 50ms}                        # the SLO that the dashboard and alerts use
-#   limits: {queue_timeout: 50s}                       # maximum time in the queue (default: 10m)
+#   limits: {queue_timeout: 50s}                       # maximum time in the queue (default: 9m)
 #   admission_control: {my-model: true}                # per-model overrides of admissionControl
 
 # Additional command-line flags, such as --endpoints-max=1 for a picker behind agentgateway.

@@ -60,7 +60,7 @@ impl DoctorReport {
         let fleet = router.fleet_snapshot();
         let untokenized = router.untokenized().filter(|(_, count)| *count > 0);
         let rank_warnings = fleet.workers().filter_map(|worker| {
-            let warning = worker.unaddressed_ranks_warning()?;
+            let warning = worker.ranks_warning()?;
             Some(format!("worker {}: {warning}", worker.id()))
         });
         let found = gateway.services.found.lock().clone();

@@ -10,10 +10,11 @@ use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 
 use crate::config::Config;
 use crate::gateway::Gateway;
+use crate::http::fault;
 
 /// Middleware that rejects unauthorized requests with an explanation.
 pub(super) async fn protect(
@@ -23,7 +24,7 @@ pub(super) async fn protect(
 ) -> Response {
     let is_read_only = matches!(*request.method(), Method::GET | Method::HEAD);
     match authorize(&gateway.config(), request.headers(), is_read_only) {
-        Err(refusal) => refusal.into_response(),
+        Err((status, reason)) => fault::text(status, reason.to_owned()),
         Ok(()) => next.run(request).await,
     }
 }

@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn spellings_orders_paths_and_the_settings_of_a_host_are_no_difference() {
-        let one = "allow_paths = ['/a', '/b']\nlimits.queue_timeout = '600s'\nengines.api_key_file = 'a'\n\
+        let one = "allow_paths = ['/a', '/b']\nlimits.queue_timeout = '540s'\nengines.api_key_file = 'a'\n\
                    workers = [{ url = 'http://a:1', slots = 1 }, { url = 'http://b:1' }]";
         let other = "allow_paths = ['/b', '/a']\nengines.api_key_file = 'b'\nlisten = '10.0.0.1:1'\nstate_dir = 's'\n\
                      log.filter = 'debug'\nmesh.seeds = ['a']\n\

@@ -155,7 +155,7 @@ impl WorkerList {
     }
 
     /// Returns whether a discovered address may become a worker. Without allowed networks, every address may.
-    fn allows(&self, address: &SocketAddr) -> bool {
+    pub(crate) fn allows(&self, address: &SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
         let networks = &self.allowed_networks;
         networks.is_empty() || networks.iter().any(|network| network.contains(&ip))

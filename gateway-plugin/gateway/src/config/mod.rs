@@ -396,6 +396,9 @@ impl Config {
         let entries: Vec<_> = self.workers.entries().collect();
         warnings.extend(zones::warning(self.covey.mesh.zone.as_ref(), &entries));
         warnings.extend(zones::missing_slo_warning(&self.covey, &entries));
+        if self.traces.is_none() {
+            warnings.extend(traces::environment_warning());
+        }
 
         if self.allows_unauthenticated && !self.keys.is_empty() {
             warnings.push(

@@ -450,7 +450,7 @@ impl Default for LimitSettings {
             requests: 10_000,
             body_memory: 1 << 30,
             body_size: 128 << 20,
-            queue_timeout: Duration::from_secs(600),
+            queue_timeout: Duration::from_mins(9),
             send_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_secs(2),
             first_token_timeout: None,

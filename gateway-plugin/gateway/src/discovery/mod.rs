@@ -12,6 +12,7 @@ mod dns;
 mod kubernetes;
 mod lookup;
 mod services;
+mod targets;
 
 pub(crate) use services::Services;
 

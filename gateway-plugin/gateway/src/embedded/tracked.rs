@@ -85,12 +85,13 @@ impl TrackedRequest {
         Poll::Ready(Ok(lease.worker().id().clone()))
     }
 
-    /// Records that the client gets a rejection, and returns an OpenAI-style error response for it.
+    /// Records that the client gets a rejection, and returns an error response in the format of its API.
     pub fn reject(&self, rejection: &Rejection) -> Response<String> {
-        let response = match &self.context {
+        let mut response = match &self.context {
             Some(context) => context.reject(rejection, &self.dispatch),
             None => self.record.refuse(Fault::Overloaded),
         };
+        self.record.adapt_to_api(&mut response);
         self.record.responded(response.status().as_u16());
         response
     }

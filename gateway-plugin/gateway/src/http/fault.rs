@@ -2,10 +2,21 @@
 //!
 //! Clients see these messages, so they never contain worker addresses.
 
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, Response, StatusCode};
 use covey::{Failure, LimitReached, Rejection};
 use serde_json::json;
+
+/// The longest `Retry-After`, in seconds. With a longer one, OpenAI's Python SDK does not retry at all, and Anthropic's
+/// sleeps for the whole time (`_base_client.py` in versions 3.74 and 2.23).
+pub(crate) const RETRY_AFTER_S_MAX: u64 = 120;
+
+/// Marks a response as an error that the gateway has created, so that it can be converted to another API's format.
+#[derive(Clone, Debug)]
+pub(super) struct OwnError {
+    pub(super) message: String,
+    pub(super) code: String,
+}
 
 /// Why a request or an attempt failed. The variant names are used as metric labels and error codes.
 #[derive(
@@ -265,9 +276,8 @@ pub(crate) fn limit_reached<B: From<String>>(limit: LimitReached) -> Response<B>
         fault.kind(),
         fault.name(),
     );
-    response
-        .headers_mut()
-        .insert(RETRY_AFTER, limit.retry_after_s().into());
+    let seconds = limit.retry_after_s().min(RETRY_AFTER_S_MAX);
+    response.headers_mut().insert(RETRY_AFTER, seconds.into());
     response
 }
 
@@ -280,6 +290,10 @@ pub(crate) fn error<B: From<String>>(
 ) -> Response<B> {
     let body = json!({"error": {"message": message, "type": kind, "param": null, "code": code}});
     let mut response = json_response(status, body.to_string());
+    response.extensions_mut().insert(OwnError {
+        message: message.to_owned(),
+        code: code.to_owned(),
+    });
 
     if matches!(
         status,
@@ -309,5 +323,11 @@ pub(crate) fn text<B: From<String>>(status: StatusCode, text: String) -> Respons
         CONTENT_TYPE,
         HeaderValue::from_static("text/plain; charset=utf-8"),
     );
+
+    // RFC 9110, section 15.5.2, requires a challenge.
+    if status == StatusCode::UNAUTHORIZED {
+        let challenge = HeaderValue::from_static("Bearer realm=\"covey\"");
+        response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    }
     response
 }

@@ -26,6 +26,10 @@ pub(crate) const LOOKUP_US: HeaderName = HeaderName::from_static("x-covey-lookup
 pub(crate) const REASON: HeaderName = HeaderName::from_static("x-covey-reason");
 /// Tells the engine which data-parallel rank should serve the request.
 pub(crate) const DATA_PARALLEL_RANK: HeaderName = HeaderName::from_static("x-data-parallel-rank");
+/// An SGLang header that can overrule the selected rank.
+pub(crate) const RANK_OVERRIDE: HeaderName = HeaderName::from_static("x-override-routed-dp-rank");
+/// ID of a request, where Anthropic's SDKs look for it.
+pub(crate) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 /// ID of a request.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// When `false`, the OpenAI and Anthropic SDKs do not retry, regardless of the status.

@@ -1,6 +1,7 @@
 //! HTTP infrastructure shared by the proxy and the picker: listeners, TLS, API keys, limits, headers, routes and
 //! errors.
 
+pub(crate) mod anthropic;
 pub(crate) mod budget;
 pub(crate) mod budgets;
 pub(crate) mod connections;

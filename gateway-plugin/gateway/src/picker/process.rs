@@ -300,8 +300,9 @@ impl Exchange {
     }
 
     /// Makes Envoy send `response` to the client instead of a worker's response, which ends the stream.
-    async fn respond_locally(&self, response: axum::http::Response<String>) -> Closed {
+    async fn respond_locally(&self, mut response: axum::http::Response<String>) -> Closed {
         if let Some(record) = &self.record {
+            record.adapt_to_api(&mut response);
             record.responded(response.status().as_u16());
         }
         let _closed = self

@@ -118,7 +118,7 @@ async fn attempt(
     drop(span);
 
     let usage_edit = outgoing.usage_edit.as_deref().filter(|_| {
-        let paths = lease.worker().description().engine.usage_chunk_paths;
+        let paths = *lease.worker().description().engine.usage_chunk_paths;
         dispatch
             .request()
             .api

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
 use covey::WorkerSpec;
+use covey_router::engine::OTHER;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
@@ -176,8 +177,9 @@ async fn round_trip(
     outgoing: &Outgoing,
     engine: &WorkerSpec,
 ) -> Result<Response<String>, String> {
+    // A command is the same for every kind of engine.
     let request = outgoing
-        .request(engine, None)
+        .request(engine, &OTHER, None)
         .map_err(|fault| fault.name().to_owned())?;
     let response = upstream.send(request).await;
     let (head, body) = response.map_err(|failure| failure.detail)?.into_parts();

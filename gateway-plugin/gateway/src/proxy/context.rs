@@ -114,7 +114,10 @@ impl RequestContext {
         {
             // Add up to 50% jitter, so that clients that were rejected together do not retry together.
             let jitter = f64::from(xxh3_64(request_id.as_bytes()) as u16) / f64::from(u16::MAX);
-            let seconds = (wait.as_secs_f64() * (1.0 + jitter / 2.0)).ceil().max(1.0) as u64;
+            let wait_s = wait
+                .as_secs_f64()
+                .min(fault::RETRY_AFTER_S_MAX as f64 / 1.5);
+            let seconds = (wait_s * (1.0 + jitter / 2.0)).ceil().max(1.0) as u64;
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
         response

@@ -11,13 +11,17 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 
 use super::body::{ClientBody, Response};
 
-/// Returns the origin of a request if it is allowed.
-pub(crate) fn origin(headers: &HeaderMap, allowed: &[HeaderValue]) -> Option<HeaderValue> {
+/// Removes and returns the origin of a request if it is allowed. Engines such as Ollama would otherwise check it again,
+/// against their own list.
+pub(crate) fn take_origin(headers: &mut HeaderMap, allowed: &[HeaderValue]) -> Option<HeaderValue> {
     let origin = headers.get(ORIGIN)?;
-    allowed
+    if !allowed
         .iter()
         .any(|allowed| allowed == origin || allowed == "*")
-        .then(|| origin.clone())
+    {
+        return None;
+    }
+    headers.remove(ORIGIN)
 }
 
 /// Responds to a preflight request, which browsers send without an API key. Returns `None` for other requests.

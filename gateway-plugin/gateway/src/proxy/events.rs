@@ -7,6 +7,7 @@ use bytes::Bytes;
 use covey::Api;
 use serde_json::{Value, json};
 
+use crate::http::anthropic;
 use crate::http::request_id::RequestId;
 
 /// Phrases that vLLM, SGLang and llama.cpp use when they reject a prompt as too long.
@@ -60,7 +61,7 @@ impl StreamErrorEncoder {
 
     /// Encodes an `error` event for Anthropic's Messages API.
     fn messages_error(status: StatusCode, message: &str) -> Bytes {
-        let kind = anthropic_type(status);
+        let kind = anthropic::error_type(status);
         let event = json!({"type": "error", "error": {"type": kind, "message": message}});
         format!("event: error\ndata: {event}\n\n").into()
     }
@@ -97,25 +98,11 @@ impl StreamErrorEncoder {
         };
         let error = json!({
             "message": message,
-            "type": original["type"].as_str().unwrap_or(anthropic_type(status)),
+            "type": original["type"].as_str().unwrap_or(anthropic::error_type(status)),
             "param": original["param"],
             "code": code,
         });
         format!("data: {}\n\ndata: [DONE]\n\n", json!({"error": error})).into()
-    }
-}
-
-/// Returns the [type of an error](https://docs.anthropic.com/en/api/errors) in Anthropic's API.
-const fn anthropic_type(status: StatusCode) -> &'static str {
-    match status.as_u16() {
-        401 => "authentication_error",
-        403 => "permission_error",
-        404 => "not_found_error",
-        413 => "request_too_large",
-        429 => "rate_limit_error",
-        503 | 529 => "overloaded_error",
-        400..500 => "invalid_request_error",
-        _ => "api_error",
     }
 }
 

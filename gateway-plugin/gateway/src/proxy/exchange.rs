@@ -39,7 +39,7 @@ use crate::http::upload::Upload;
 /// Maximum bytes held back before the first token. Beyond this, the attempt is committed anyway.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// How long to wait for the body of a 500 response.
+/// How long to wait for the body of an error that may be a refusal.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time and size limits for reading past a chat chunk that contains only the role.
@@ -272,8 +272,9 @@ async fn run_until_commit(
 ) -> Result<(Parts, Payload), AttemptError> {
     let body = prefilled.as_ref().map(|prefilled| prefilled.body());
     let worker = observer.worker().spec();
+    let engine = observer.worker().description().engine;
     let request = outgoing
-        .request(&worker, body)
+        .request(&worker, engine, body)
         .map_err(|fault| AttemptError::new(fault, "the URI is too long"))?;
     let response = tokio::select! {
         biased;
@@ -282,7 +283,7 @@ async fn run_until_commit(
     };
     let mut response = response?;
     if holding.is_repeatable
-        && let Some(request) = outgoing.request_without_salt(&worker, response.status())
+        && let Some(request) = outgoing.request_without_salt(&worker, engine, response.status())
     {
         let resent = Box::pin(upstream.send(request)).await;
         response = resent.map_err(|failure| AttemptError::new(failure.fault, failure.detail))?;
@@ -302,10 +303,10 @@ async fn run_until_commit(
         }
     }
 
-    // Some engines refuse a request with a 500 that only the message distinguishes from a crash. An empty `first_chunk`
-    // means that nothing has been read yet, and `None` that the body has ended.
+    // Some engines refuse a request with an error that only the message distinguishes from a crash or an invalid request.
+    // An empty `first_chunk` means that nothing has been read yet, and `None` that the body has ended.
     let mut first_chunk = Some(Bytes::new());
-    if head.status == StatusCode::INTERNAL_SERVER_ERROR {
+    if engine.refusals.may_use(head.status.as_u16()) {
         // If the message is late, take the status at face value.
         let message = timeout(MESSAGE_TIMEOUT, next_chunk(&mut body)).await;
         first_chunk = message.unwrap_or(Ok(first_chunk))?;
@@ -323,7 +324,7 @@ async fn run_until_commit(
         first_chunk = check_transfer(status, next, prefilled).await?;
     }
 
-    // Forward a refusal as 503, so that the client retries later if no other worker takes the request.
+    // If no other worker takes a refused request, the corrected status tells the client whether to retry.
     head.status = status;
     observer.on_headers(status, &head.headers);
     let payload = tokio::select! {

@@ -53,10 +53,10 @@ const SILENT_QUEUE_TIMEOUT_MAX: Duration = Duration::from_mins(1);
 pub(crate) async fn handle(
     frontend: &Arc<Frontend>,
     connection: &ConnectionPermit,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> Response {
     let config = frontend.config.load_full();
-    let origin = cors::origin(request.headers(), &config.cors_origins);
+    let origin = cors::take_origin(request.headers_mut(), &config.cors_origins);
     let preflight = origin.as_ref().and_then(|_| cors::preflight(&request));
 
     let mut response = match preflight {
@@ -150,6 +150,7 @@ async fn forward(
     response
         .headers_mut()
         .insert(headers::REQUEST_ID, headers::value(record.id.as_str()));
+    record.adapt_to_api(&mut response);
     if let Some(key) = key {
         key.add_headers(&frontend.router, response.headers_mut());
     }

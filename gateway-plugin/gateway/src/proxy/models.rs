@@ -49,7 +49,7 @@ pub(crate) fn respond<B: From<String>>(
     }
 
     // A tenant with a model allowlist gets an empty list instead, because a worker would reveal all its models.
-    if cards.is_empty() && restricted_key.is_none() {
+    if cards.is_empty() && restricted_key.is_none() && !fleet.serves_nothing() {
         return None;
     }
     let body = match id {

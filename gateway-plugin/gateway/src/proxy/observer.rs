@@ -253,16 +253,10 @@ impl Observer {
         self.record(&lease, result);
     }
 
-    /// Maps a 500 to 503 if its body shows that the engine merely refused the request.
+    /// Corrects the status of an error whose body shows that the engine merely refused the request.
     pub(super) fn effective_status(&self, status: StatusCode, body: &[u8]) -> StatusCode {
-        let is_refusal = |lease: &Lease| lease.output().is_refusal(body);
-        if status == StatusCode::INTERNAL_SERVER_ERROR
-            && self.lease.as_deref().is_some_and(is_refusal)
-        {
-            StatusCode::SERVICE_UNAVAILABLE
-        } else {
-            status
-        }
+        let refusals = self.worker().description().engine.refusals;
+        StatusCode::from_u16(refusals.effective_status(status.as_u16(), body)).unwrap_or(status)
     }
 
     /// Observes the response headers. An error status ends the attempt.

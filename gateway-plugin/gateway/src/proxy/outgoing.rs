@@ -4,15 +4,16 @@ use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use bytes::Bytes;
 use covey::{Role, WorkerSpec};
-use covey_prompt::Edit;
+use covey_prompt::{Edit, Object};
+use covey_router::engine::EngineKind;
 use hyper::upgrade::OnUpgrade;
 
 use super::isolation::{Isolation, Protection};
 use super::websocket;
 use super::worker_body::WorkerBody;
 use crate::http::fault::Fault;
-use crate::http::headers;
 use crate::http::upload::Upload;
+use crate::http::{headers, routes};
 
 /// A request that can be sent to any worker.
 pub(super) struct Outgoing {
@@ -76,6 +77,7 @@ impl Outgoing {
     pub(super) fn request_without_salt(
         &self,
         worker: &WorkerSpec,
+        engine: &EngineKind,
         status: StatusCode,
     ) -> Option<Request<WorkerBody>> {
         let Upload::Whole(bytes) = &self.body else {
@@ -84,7 +86,7 @@ impl Outgoing {
         if !self.protection.may_be_rejected || status != StatusCode::BAD_REQUEST {
             return None;
         }
-        self.request(worker, Some(vec![bytes.clone()])).ok()
+        self.request(worker, engine, Some(vec![bytes.clone()])).ok()
     }
 
     /// Returns whether the whole body is still available for a retry.
@@ -121,12 +123,15 @@ impl Outgoing {
     pub(super) fn request(
         &self,
         worker: &WorkerSpec,
+        engine: &EngineKind,
         body: Option<Vec<Bytes>>,
     ) -> Result<Request<WorkerBody>, Fault> {
+        let whole = |pieces| WorkerBody::whole(self.with_rank(pieces, worker, engine));
         let mut request = Request::new(match (body, &self.body) {
-            (Some(chunks), _) => WorkerBody::whole(chunks),
+            (Some(pieces), _) => whole(pieces),
             (None, Upload::Whole(bytes)) => match &self.protection.edit {
-                Some(edit) => WorkerBody::whole(edit.clone().pieces(bytes)),
+                Some(edit) => whole(edit.clone().pieces(bytes)),
+                None if worker.rank().is_some() => whole(vec![bytes.clone()]),
                 None => WorkerBody::whole([bytes.clone()]),
             },
             (None, Upload::Streamed(body)) => WorkerBody::Streamed(body.clone()),
@@ -146,7 +151,35 @@ impl Outgoing {
             request
                 .headers_mut()
                 .insert(headers::DATA_PARALLEL_RANK, rank.into());
+            request.headers_mut().remove(headers::RANK_OVERRIDE);
         }
         Ok(request)
+    }
+
+    /// Writes the worker's data-parallel rank into the body, if the engine ignores the header in this API.
+    fn with_rank(
+        &self,
+        pieces: Vec<Bytes>,
+        worker: &WorkerSpec,
+        engine: &EngineKind,
+    ) -> Vec<Bytes> {
+        let Some(rank) = worker.rank() else {
+            return pieces;
+        };
+        let path = self.path.split('?').next().unwrap_or_default();
+        let Some(field) = engine.ranks.body_field(&routes::decoded(path)) else {
+            return pieces;
+        };
+
+        let body = match pieces.as_slice() {
+            [only] => only.clone(),
+            several => several.concat().into(),
+        };
+        match Object::parse(&body) {
+            Some(object) => object
+                .edit(&[(field, Some(rank.to_string()))])
+                .pieces(&body),
+            None => pieces,
+        }
     }
 }

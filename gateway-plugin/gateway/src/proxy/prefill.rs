@@ -311,7 +311,12 @@ async fn run_vllm_prefill(
         };
         let decision = Arc::clone(lease.decision());
         let spec = lease.worker().spec();
-        let Some(request) = original.outgoing.request(&spec, Some(body.clone())).ok() else {
+        let engine = lease.worker().description().engine;
+        let Some(request) = original
+            .outgoing
+            .request(&spec, engine, Some(body.clone()))
+            .ok()
+        else {
             return Ok(None);
         };
 
@@ -428,7 +433,11 @@ fn spawn_sglang_prefill(
     let decision = Arc::clone(lease.decision());
     let spec = lease.worker().spec();
     let body = with_fields(original.unclosed_body, &bootstrap_fields(&spec)?);
-    let request = original.outgoing.request(&spec, Some(body.clone())).ok()?;
+    let engine = lease.worker().description().engine;
+    let request = original
+        .outgoing
+        .request(&spec, engine, Some(body.clone()))
+        .ok()?;
 
     let frontend = Arc::clone(&context.frontend);
     let observer = Observer::new(context, lease);

@@ -10,7 +10,7 @@
 //! The rules fail closed: if one needs a body that the gateway cannot parse, the request is rejected. A gateway with
 //! neither API keys nor prefill workers forwards such a body, because all its clients are one tenant.
 //!
-//! Field and header names are those of vLLM 0.32 and SGLang 0.5.23.
+//! Field and header names are those of vLLM 0.36 and SGLang 1.0.2.
 
 use std::sync::Arc;
 
@@ -47,9 +47,9 @@ const TRANSFER_FIELDS: [&str; 15] = [
 ];
 /// Fields that TensorRT-LLM uses to pass a tokenized chat to a decode worker. They override the messages.
 const CHAT_TRANSFER_FIELDS: [&str; 2] = ["prompt_token_ids", "prompt_token_ids_b64"];
-/// Headers that control KV transfers, for llm-d's sidecar and as SGLang's
-/// [overrides](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/request_headers.py).
-const TRANSFER_HEADERS: [&str; 9] = [
+/// Headers that control KV transfers, for llm-d's sidecar and as SGLang's peer hint and
+/// [overrides](https://github.com/sgl-project/sglang/blob/v1.0.2/python/sglang/srt/entrypoints/request_headers.py).
+const TRANSFER_HEADERS: [&str; 11] = [
     "x-prefiller-host-port",
     "x-prefiller-url",
     "x-encoder-hosts-ports",
@@ -59,7 +59,11 @@ const TRANSFER_HEADERS: [&str; 9] = [
     "x-override-bootstrap-port",
     "x-override-bootstrap-room",
     "x-override-disagg-prefill-dp-rank",
+    "x-override-pd-prefill-received-ts",
+    "x-sgl-supernode-peer",
 ];
+/// The member of SGLang's `custom_params` that names a worker from which to fetch KV blocks.
+const PEER_HINT: &str = "supernode_peer";
 /// SGLang headers that override the `rid` (request ID) and `priority` fields.
 static OVERRIDE_HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("x-override-rid"),
@@ -210,6 +214,7 @@ impl Rules {
         if NESTED_PATHS
             .iter()
             .any(|path| self.is_forbidden_at(object, path))
+            || (self.removes_transfers && has_peer_hint(object))
         {
             return Err(Fault::ForbiddenField);
         }
@@ -317,6 +322,12 @@ pub(crate) fn transfer_headers(headers: &HeaderMap) -> impl Iterator<Item = &'st
     TRANSFER_HEADERS
         .into_iter()
         .chain(ids.any(may_have_address).then_some("x-request-id"))
+}
+
+/// Returns whether `custom_params` has a [`PEER_HINT`]. Each API nests that object differently.
+fn has_peer_hint(object: &Object<'_>) -> bool {
+    let path = ["parameters", "sampling_params", "custom_params", PEER_HINT];
+    (0..3).any(|skipped| object.has_nested(&path[skipped..]))
 }
 
 /// Returns whether a request ID may embed an address such as `___prefill_addr_HOST`, which vLLM's MoRI-IO connector

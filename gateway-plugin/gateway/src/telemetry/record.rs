@@ -31,6 +31,7 @@ use super::spans::Spans;
 use super::summary::{RequestDetails, Summary, Target};
 use crate::clock::unix_ms;
 use crate::config::{Config, ConfigError};
+use crate::http::anthropic;
 use crate::http::fault::Fault;
 use crate::http::keys::Identity;
 use crate::http::request_id::{RequestId, RequestIds};
@@ -105,6 +106,8 @@ pub(crate) struct RequestRecord {
     pub(crate) id: RequestId,
     pub(crate) spans: Spans,
     route: &'static str,
+    /// Whether the path belongs to Anthropic's API, such as `/v1/messages/count_tokens`.
+    is_anthropic: bool,
     pub(crate) identity: Identity,
     /// `None` unless the request may be meant for inference.
     caller: Option<Caller>,
@@ -142,6 +145,7 @@ impl RequestRecord {
             spans: Spans::new(route, headers),
             caller: arrival.caller(),
             route,
+            is_anthropic: anthropic::has_path(arrival.path),
             identity,
             arrived: Instant::now(),
             details: Mutex::new(details),
@@ -260,6 +264,13 @@ impl RequestRecord {
     pub(crate) fn refuse<B: From<String>>(&self, fault: Fault) -> Response<B> {
         self.rejected(fault);
         fault.response()
+    }
+
+    /// Converts a response to the conventions of the request's API, if those are not OpenAI's.
+    pub(crate) fn adapt_to_api<B: From<String>>(&self, response: &mut Response<B>) {
+        if self.is_anthropic {
+            anthropic::adapt(response, &self.id);
+        }
     }
 
     /// Adds the finished request to the dashboard statistics for its pool, tenant and workers.

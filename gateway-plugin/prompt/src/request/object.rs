@@ -108,6 +108,17 @@ impl<'a> Object<'a> {
         Document::scan(self.get(name)?).root().number()
     }
 
+    /// Returns whether a member exists at the end of a path of keys. Each item of a list counts as that list's value,
+    /// because a batch can have a list of objects where a single request has one object.
+    #[must_use]
+    pub fn has_nested(&self, path: &[&str]) -> bool {
+        let Some((name, rest)) = path.split_first() else {
+            return true;
+        };
+        self.get(name)
+            .is_some_and(|json| has_path(Document::scan(json).root(), rest))
+    }
+
     /// Plans an edit. Each change removes all members with the given name, and appends the new JSON value if there is
     /// one.
     #[must_use]
@@ -183,6 +194,17 @@ impl Edit {
         body.reserve_exact(self.tail.len());
         body.extend_from_slice(self.tail.as_bytes());
     }
+}
+
+fn has_path(value: Json<'_>, path: &[&str]) -> bool {
+    let Some((name, rest)) = path.split_first() else {
+        return true;
+    };
+
+    value.items().any(|object| {
+        let [member] = object.fields([name]);
+        !member.is_missing() && has_path(member, rest)
+    })
 }
 
 /// Returns the unescaped key, or `None` if it is not a string.

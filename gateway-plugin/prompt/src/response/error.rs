@@ -24,13 +24,7 @@ const STATUS_BY_NAME: [(&[&str], u16); 4] = [
 /// Returns the HTTP status, from 400 to 599, for an event or body that reports an error. Defaults to 500.
 pub(super) fn status(event: &[u8]) -> u16 {
     let document = Document::scan(event);
-    let root = document.root().first();
-
-    // Each API nests the error differently. Older engines send the error object at the top level.
-    let [error, response, meta_info] = root.fields(["error", "response", "meta_info"]);
-    let [response_error] = response.fields(["error"]);
-    let [finish_reason] = meta_info.fields(["finish_reason"]);
-    let error = error.or(response_error).or(finish_reason).or(root);
+    let error = error_object(document.root());
 
     let [code, status_code, error_type] = error.fields(["code", "status_code", "type"]);
     status_from_number(code)
@@ -38,6 +32,22 @@ pub(super) fn status(event: &[u8]) -> u16 {
         .or_else(|| status_from_name(code))
         .or_else(|| status_from_name(error_type))
         .unwrap_or(500)
+}
+
+/// Returns the message of an event or body that reports an error.
+pub(super) fn message(event: &[u8]) -> Option<String> {
+    let document = Document::scan(event);
+    let [message] = error_object(document.root()).fields(["message"]);
+    message.string().map(Into::into)
+}
+
+/// Finds the error, which each API nests differently. Older engines send the error object at the top level.
+fn error_object(event: Json<'_>) -> Json<'_> {
+    let root = event.first();
+    let [error, response, meta_info] = root.fields(["error", "response", "meta_info"]);
+    let [response_error] = response.fields(["error"]);
+    let [finish_reason] = meta_info.fields(["finish_reason"]);
+    error.or(response_error).or(finish_reason).or(root)
 }
 
 fn status_from_number(value: Json<'_>) -> Option<u16> {

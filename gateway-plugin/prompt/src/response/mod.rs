@@ -19,6 +19,7 @@ mod items;
 mod json_scanner;
 mod meter;
 mod redactor;
+mod refusals;
 mod sse_splitter;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ use self::generation::Generation;
 pub use self::meter::TokenCounts;
 use self::meter::TokenMeter;
 pub use self::redactor::Redactor;
+pub use self::refusals::{Refusal, Refusals};
 use self::sse_splitter::{SsePart, SseSplitter};
 pub use self::usage_filter::UsageFilter;
 use crate::request::json::has_small_tree;
@@ -62,15 +64,6 @@ pub enum Content<'a> {
     Text(&'a str),
     /// The model's token IDs.
     Tokens(&'a [u32]),
-}
-
-/// The ways in which an engine refuses a request without using an overload status. Each is treated as status 503.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Refusals {
-    /// Substrings that identify a refusal in the message of a status 500 error.
-    pub messages: &'static [&'static str],
-    /// Whether a successful but unfinished response without any output is a refusal.
-    pub can_be_empty: bool,
 }
 
 /// The status and usage reported by one stream event, or by a whole non-streaming body.
@@ -153,13 +146,6 @@ impl Output {
     pub const fn with_refusals(mut self, refusals: Refusals) -> Self {
         self.refusals = refusals;
         self
-    }
-
-    /// Returns whether an error event or error body contains one of the engine's refusal messages.
-    #[must_use]
-    pub fn is_refusal(&self, data: &[u8]) -> bool {
-        let contains = |text: &&str| memchr::memmem::find(data, text.as_bytes()).is_some();
-        self.refusals.messages.iter().any(contains)
     }
 
     /// Creates a reader that ignores the body, for example because it is compressed.
@@ -325,8 +311,7 @@ impl Output {
 
         if summary.has_error && self.error_status.is_none() {
             let status = error::status(data);
-            let is_refusal = status == 500 && self.is_refusal(data);
-            self.error_status = Some(if is_refusal { 503 } else { status });
+            self.error_status = Some(self.refusals.effective_status(status, data));
         } else if summary.is_aborted && summary.output_tokens == Some(0) {
             self.refuse_if_empty();
         }

@@ -226,7 +226,7 @@ fn all_forms_of_sglangs_native_response_have_the_same_output() {
 fn an_aborted_stream_is_a_refusal_unless_it_had_output() {
     let has_error = |deltas: &[Value]| {
         let refusals = Refusals {
-            messages: &[],
+            errors: &[],
             can_be_empty: true,
         };
         let mut output = Output::for_api(Api::Chat).with_refusals(refusals);
@@ -260,7 +260,7 @@ fn an_aborted_body_with_output_is_no_refusal_even_without_usage() {
         (Api::Responses, response),
     ] {
         let refusals = Refusals {
-            messages: &[],
+            errors: &[],
             can_be_empty: true,
         };
         let mut output = Output::for_api(api).with_refusals(refusals);

@@ -147,7 +147,8 @@ impl Config {
             transfer: Transfer::default(),
             prefill_tokens_min: 512,
             waiting_max: 10_000,
-            queue_timeout: Duration::from_secs(600),
+            // The OpenAI and Anthropic SDKs time out after ten minutes, and must get the rejection before that.
+            queue_timeout: Duration::from_mins(9),
             cold_start_timeout: Duration::ZERO,
             first_token_timeout: None,
             retry_started: true,

@@ -35,20 +35,31 @@ pub enum Offload {
     /// There is no sign of an offloading tier.
     #[default]
     Absent,
-    /// A tier exists, but its size in tokens is unknown. At best, vLLM reports a size in bytes.
+    /// A tier exists, but its size in tokens is unknown.
     UnknownSize,
     /// A tier exists and holds this many tokens.
     Tokens(u64),
+    /// One tier holds this many tokens, and the size of another one is unknown.
+    AtLeast(u64),
+    /// If a tier exists, the engine will state its size after its first step. A guess would be final, because a size cannot be raised.
+    SizePending,
 }
 
 impl Offload {
     /// Combines the tiers of two data-parallel ranks.
     pub(super) fn plus(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Tokens(tokens), Self::Tokens(other)) => {
-                Self::Tokens(tokens.saturating_add(other))
-            }
+            (Self::Tokens(one), Self::Tokens(other)) => Self::Tokens(one.saturating_add(other)),
+            (Self::AtLeast(one), Self::AtLeast(other)) => Self::AtLeast(one.saturating_add(other)),
             _ => self.max(other),
+        }
+    }
+
+    /// Combines two tiers of the same rank.
+    pub(super) fn with_tier(self, tier: Self) -> Self {
+        match (self.min(tier), self.max(tier)) {
+            (Self::UnknownSize, Self::Tokens(tokens)) => Self::AtLeast(tokens),
+            (_, larger) => larger,
         }
     }
 }
@@ -80,14 +91,17 @@ impl Capacity {
         self
     }
 
-    /// Returns how many distinct tokens all tiers hold together, or `None` if the GPU cache size is unknown.
+    /// Returns how many distinct tokens all tiers hold together, or `None` if that is not known yet.
     pub fn tokens(self) -> Option<u64> {
         let device_tokens = self.device_tokens?;
-        Some(match self.offload {
-            Offload::Absent => device_tokens,
-            Offload::UnknownSize => device_tokens.saturating_mul(UNKNOWN_OFFLOAD_FACTOR),
+        let guess = device_tokens.saturating_mul(UNKNOWN_OFFLOAD_FACTOR);
+        match self.offload {
+            Offload::Absent => Some(device_tokens),
+            Offload::UnknownSize => Some(guess),
             // By default, engines copy blocks when they compute them, so the larger tier contains the smaller one.
-            Offload::Tokens(tokens) => device_tokens.max(tokens),
-        })
+            Offload::Tokens(tokens) => Some(device_tokens.max(tokens)),
+            Offload::AtLeast(tokens) => Some(guess.max(tokens)),
+            Offload::SizePending => None,
+        }
     }
 }

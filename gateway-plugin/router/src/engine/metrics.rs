@@ -22,8 +22,8 @@ pub struct Metrics {
     /// Identifies the engine process, and changes when it restarts.
     pub boot_id: String,
     pub(super) block_tokens: Option<u32>,
-    /// The offloading tier, if it is reported for the engine as a whole.
-    pub(super) offload: Offload,
+    /// The offloading tier that the page's declarations reveal.
+    offload: Offload,
     /// `None` unless the page declares vLLM's adapter gauge, which covers all ranks.
     pub(super) adapter_demand: Option<AdapterDemand>,
     /// Series without a rank label are stored under `None`.
@@ -41,7 +41,10 @@ pub(super) struct RankMetrics {
     pub(super) is_prefix_caching_off: bool,
     /// vLLM's `kv_cache_size_tokens`: the cache capacity if every request had the maximum length.
     pub(super) longest_requests_tokens: Option<u64>,
+    /// The offloading tiers that the rank reports.
     pub(super) offload: Offload,
+    /// Whether the engine's settings show an offloading tier.
+    pub(super) is_offloading_configured: bool,
     requests: Option<Requests>,
     pub(super) deferral: Deferral,
     hits: Hits,
@@ -92,19 +95,16 @@ impl Metrics {
 
     /// Parses the Prometheus text format, skipping invalid lines.
     pub fn parse(text: &str) -> Self {
-        let has_offload = EngineKind::KNOWN
+        let declared_tier = EngineKind::KNOWN
             .iter()
-            .filter_map(|kind| kind.offload_declaration)
-            .any(|declaration| text.contains(declaration));
+            .flat_map(|kind| kind.offload_declarations)
+            .find(|(declaration, _)| text.contains(declaration))
+            .map(|(_, tier)| *tier);
 
         let mut metrics = Self {
             boot_id: UNTRACKED.to_owned(),
             block_tokens: None,
-            offload: if has_offload {
-                Offload::UnknownSize
-            } else {
-                Offload::Absent
-            },
+            offload: declared_tier.unwrap_or_default(),
             // The gauge has no series before the first request.
             adapter_demand: text
                 .contains("# TYPE vllm:lora_requests_info")
@@ -178,12 +178,22 @@ impl Metrics {
             return;
         }
 
-        let reader = EngineKind::KNOWN
-            .iter()
-            .filter_map(|kind| kind.metrics)
-            .find(|(prefix, _)| sample.name.starts_with(prefix));
-        if let Some((_, read_sample)) = reader {
-            read_sample(self, sample);
+        let reader = EngineKind::KNOWN.into_iter().find_map(|kind| {
+            let (prefix, read_sample) = kind.metrics?;
+            sample
+                .name
+                .starts_with(prefix)
+                .then_some((kind, read_sample))
+        });
+        let Some((kind, read_sample)) = reader else {
+            return;
+        };
+        read_sample(self, sample);
+
+        if kind.progress.token_counter == Some(sample.name) {
+            self.add_activity(sample).counts_tokens = true;
+        } else if kind.progress.prefill_series.contains(&sample.name) {
+            self.add_activity(sample);
         }
     }
 
@@ -227,15 +237,10 @@ impl Metrics {
         *sum = sum.saturating_add(sample.value as u64);
     }
 
-    /// Records a counter that grows with every processed token. `is_output` says whether it counts generated tokens.
-    pub(super) fn add_tokens(&mut self, sample: &Sample<'_>, is_output: bool) {
-        let values = self.add_activity(sample);
-        values.counts_tokens = true;
-
-        // Take the maximum, because each process of a rank may report the same tokens.
-        if is_output {
-            values.generated_tokens = values.generated_tokens.max(sample.value as u64);
-        }
+    /// Records a counter that grows with every generated token. Each process of a rank may report the same tokens.
+    pub(super) fn add_generated_tokens(&mut self, sample: &Sample<'_>) {
+        let values = self.rank_mut(sample);
+        values.generated_tokens = values.generated_tokens.max(sample.value as u64);
     }
 
     /// Adds a counter of prompt tokens to the sample's rank.
@@ -264,7 +269,7 @@ impl Metrics {
     }
 
     /// Adds a sample to its rank's activity checksum, and returns that rank's metrics.
-    pub(super) fn add_activity(&mut self, sample: &Sample<'_>) -> &mut RankMetrics {
+    fn add_activity(&mut self, sample: &Sample<'_>) -> &mut RankMetrics {
         let hash = xxh3_64_with_seed(sample.name.as_bytes(), sample.value.to_bits());
         let hash = xxh3_64_with_seed(sample.labels.as_bytes(), hash);
 
@@ -384,8 +389,15 @@ impl Metrics {
 
     /// Returns the offloading tier of one rank, or that of all ranks together for `None`.
     pub fn offload(&self, rank: Option<u16>) -> Offload {
-        let values = self.ranks(self.capacity_rank(rank));
-        values.fold(self.offload, |sum, values| sum.plus(values.offload))
+        self.ranks(self.capacity_rank(rank))
+            .filter(|values| {
+                values.capacity_tokens.is_some()
+                    || values.offload != Offload::Absent
+                    || values.is_offloading_configured
+            })
+            .map(|values| values.offload_given(self.offload))
+            .reduce(Offload::plus)
+            .unwrap_or(self.offload)
     }
 
     /// Returns whether `rank` discarded its cache to sleep. For `None`, all ranks that report a sleep state must have.
@@ -405,6 +417,20 @@ impl Metrics {
 }
 
 impl RankMetrics {
+    /// Returns the rank's offloading tier, given the one that the page's declarations reveal.
+    fn offload_given(&self, declared: Offload) -> Offload {
+        let has_stepped = self.prompt_tokens > 0;
+        match declared {
+            _ if self.offload != Offload::Absent => self.offload,
+            Offload::SizePending if !has_stepped => declared,
+            _ if self.is_offloading_configured => Offload::UnknownSize,
+            Offload::SizePending => Offload::Absent,
+            Offload::Absent | Offload::UnknownSize | Offload::Tokens(_) | Offload::AtLeast(_) => {
+                declared
+            }
+        }
+    }
+
     /// Returns whether both have the same cache size and the same kinds of metrics.
     fn has_same_series(&self, other: &Self) -> bool {
         self.capacity_tokens == other.capacity_tokens

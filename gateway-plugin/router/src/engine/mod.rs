@@ -1,13 +1,18 @@
 //! [`EngineKind`] describes an inference engine, such as vLLM or SGLang: its endpoints, metrics and quirks.
 //!
-//! To support a new engine, add a module that defines its [`EngineKind`], and list it in [`EngineKind::KNOWN`]. No
-//! other code branches on the kind. Any other OpenAI-compatible server is treated as [`OTHER`]. Covey tries all probes
-//! on such a server, and predicts its cache from the prompts that were routed to it.
+//! To support a new engine, add a module that defines its [`EngineKind`], and list it in [`EngineKind::KNOWN`] and
+//! [`EngineKind::ALL`]. No other code branches on the kind. An engine states each fact itself, and [cites](Cited) its source.
+//! `make reference` writes the facts into the guide to engines.
+//!
+//! Any other OpenAI-compatible server is treated as [`OTHER`], which has no capabilities. Covey tries all probes on such a
+//! server, and predicts its cache from the prompts that were routed to it.
 
 mod capacity;
+mod cited;
 mod deferral;
 mod engine_metrics;
 mod event_source;
+mod facts;
 mod llama_cpp;
 mod metrics;
 mod model_card;
@@ -24,11 +29,12 @@ use std::fmt;
 
 pub use covey_mesh::input::UNTRACKED;
 use covey_prompt::{EngineDialect, Refusals};
-use serde_json::Value;
 
 pub use self::capacity::{Capacity, Offload, is_understated};
+pub use self::cited::{Cited, Source};
 pub use self::engine_metrics::EngineMetrics;
 pub use self::event_source::{Endpoint, EndpointError, KvEventSource};
+pub use self::facts::{Listing, Progress, Ranks, Reported, Reports, Salts};
 pub use self::llama_cpp::LLAMA_CPP;
 pub use self::metrics::Metrics;
 use self::metrics::Sample;
@@ -51,19 +57,21 @@ pub struct EngineKind {
     pub name: &'static str,
     /// How the engine renders a chat into tokens. This matters only for KV events.
     pub dialect: EngineDialect,
-    /// The paths on which the `cache_salt` field partitions the engine's prefix cache.
-    salted_paths: &'static [&'static str],
-    /// The paths on which salt support is [uncertain](SaltSupport::Uncertain).
-    maybe_salted_paths: &'static [&'static str],
+    /// Where the engine reads a cache salt.
+    pub salts: Cited<Salts>,
+    /// Where the engine reads a data-parallel rank.
+    pub ranks: Cited<Ranks>,
     /// The paths on which `stream_options.include_usage` adds a final chunk with the usage, and changes no other chunk's
-    /// usage. llama.cpp needs none, because its `timings` have the counts.
-    pub usage_chunk_paths: &'static [&'static str],
-    /// The `owned_by` values in `/v1/models` that identify the engine.
-    owners: &'static [&'static str],
-    /// JSON pointers to the context length in a `/v1/models` entry.
-    context_fields: &'static [&'static str],
-    /// Returns the model aliases that the engine accepts for a `/v1/models` entry.
-    model_aliases: fn(&Value) -> Vec<&str>,
+    /// usage.
+    pub usage_chunk_paths: Cited<&'static [&'static str]>,
+    /// The metrics that show that the engine is computing.
+    pub progress: Cited<Progress>,
+    /// The errors that are worth a retry although their status does not say so.
+    pub refusals: Cited<Refusals>,
+    /// How the engine lists its models.
+    pub models: Cited<Listing>,
+    /// What the engine reports about its load and its cache.
+    pub reports: Cited<Reports>,
     /// The endpoints at which the engine describes itself, in the order in which they are tried.
     info_routes: &'static [InfoRoute],
     /// The engine's metric name prefix, and the function that records a sample with that prefix.
@@ -74,12 +82,10 @@ pub struct EngineKind {
     pub short_metrics: Option<&'static str>,
     /// A cheaper alternative to `/health` for an idle engine. Status 200 means healthy.
     pub idle_health: Option<&'static str>,
-    /// A substring of `/metrics` that reveals an offloading tier of unknown size.
-    offload_declaration: Option<&'static str>,
+    /// Substrings of `/metrics`, each with the offloading tier that it reveals. The first match counts.
+    offload_declarations: &'static [(&'static str, Offload)],
     /// A `/metrics` response header that identifies the engine process.
     boot_id_header: Option<&'static str>,
-    /// How the engine refuses requests without using an overload status.
-    pub refusals: Refusals,
     /// What `covey doctor` tells operators.
     pub advice: Advice,
 }
@@ -95,49 +101,50 @@ pub struct Advice {
     pub caveat: Option<&'static str>,
 }
 
-/// Any other OpenAI-compatible server. Most of them behave like vLLM.
-pub static OTHER: EngineKind = EngineKind {
-    refusals: Refusals {
-        can_be_empty: false,
-        ..VLLM.refusals
-    },
-    ..EngineKind::DEFAULT
-};
+/// Any other OpenAI-compatible server.
+pub static OTHER: EngineKind = EngineKind::UNKNOWN;
 
 impl EngineKind {
     /// The kinds that Covey recognizes.
     pub const KNOWN: [&'static Self; 5] = [&VLLM, &SGLANG, &LLAMA_CPP, &OLLAMA, &TENSORRT_LLM];
 
-    /// The known kinds, and the older versions of them that behave differently.
-    pub const ALL: [&'static Self; 6] = [
+    /// The known kinds, and those of their versions and modes that behave differently.
+    pub const ALL: [&'static Self; 8] = [
         &VLLM,
         &SGLANG,
         &sglang::LEGACY_SGLANG,
         &LLAMA_CPP,
+        &llama_cpp::ROUTER,
+        &llama_cpp::ROUTER_WITHOUT_AUTOLOAD,
         &OLLAMA,
         &TENSORRT_LLM,
     ];
 
-    const DEFAULT: Self = Self {
+    const UNKNOWN: Self = Self {
         name: "unknown",
         dialect: EngineDialect::Vllm,
-        salted_paths: &[],
-        maybe_salted_paths: &[],
-        usage_chunk_paths: &[],
-        owners: &[],
-        context_fields: &["/context_length", "/max_context_length", "/context_window"],
-        model_aliases: |_| Vec::new(),
+        salts: Cited::unknown(Salts::NONE),
+        ranks: Cited::unknown(Ranks::NONE),
+        usage_chunk_paths: Cited::unknown(&[]),
+        progress: Cited::unknown(Progress::NONE),
+        refusals: Cited::unknown(Refusals::NONE),
+        models: Cited::unknown(Listing {
+            context_fields: &["/context_length", "/max_context_length", "/context_window"],
+            ..Listing::NONE
+        }),
+        reports: Cited::unknown(Reports {
+            cached_tokens: Reported::If("if included in `usage`"),
+            context_length: Reported::If("if included in `/v1/models`"),
+            restarts: Reported::If("with the metric `process_start_time_seconds`"),
+            ..Reports::NONE
+        }),
         info_routes: &[],
         metrics: None,
         metrics_path: "/metrics",
         short_metrics: None,
         idle_health: None,
-        offload_declaration: None,
+        offload_declarations: &[],
         boot_id_header: None,
-        refusals: Refusals {
-            messages: &[],
-            can_be_empty: false,
-        },
         advice: Advice {
             metrics: "enable the engine's metrics",
             cached_tokens: "nothing was cached, or the engine's usage report lacks prompt_tokens_details.cached_tokens",
@@ -147,18 +154,29 @@ impl EngineKind {
         },
     };
 
-    /// Returns whether both kinds are the same engine, in any version.
+    /// Returns whether both kinds are the same engine, in any version or mode.
     #[must_use]
     pub fn is_version_of(&self, other: &Self) -> bool {
-        self.owners == other.owners
+        self.models.owners == other.models.owners
+    }
+
+    /// Returns whether the engine is known to have no metrics that Covey can read.
+    pub(crate) const fn lacks_metrics(&self) -> bool {
+        self.reports.source.is_some() && self.metrics.is_none()
+    }
+
+    /// Returns whether a request can select a data-parallel rank, or `None` if the engine is unknown.
+    pub(crate) fn reads_ranks(&self) -> Option<bool> {
+        self.ranks.source?;
+        Some(*self.ranks != Ranks::NONE)
     }
 
     /// Returns what the engine does with a cache salt in a request for `path`.
     #[must_use]
     pub fn salt_support(&self, path: &str) -> SaltSupport {
-        if self.salted_paths.contains(&path) {
+        if self.salts.honored.contains(&path) {
             SaltSupport::Honored
-        } else if self.maybe_salted_paths.contains(&path) {
+        } else if self.salts.uncertain.contains(&path) {
             SaltSupport::Uncertain
         } else {
             SaltSupport::Absent
@@ -200,5 +218,26 @@ impl Eq for EngineKind {}
 impl fmt::Debug for EngineKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_fact_about_a_known_engine_has_a_source() {
+        for kind in EngineKind::ALL {
+            let sources = [
+                kind.salts.source,
+                kind.ranks.source,
+                kind.usage_chunk_paths.source,
+                kind.progress.source,
+                kind.refusals.source,
+                kind.models.source,
+                kind.reports.source,
+            ];
+            assert!(!sources.contains(&None), "{kind:?}: {sources:?}");
+        }
     }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::model_card::{ANY_MODEL, ModelCard};
 use super::server_info::positive;
-use super::{EngineKind, OTHER};
+use super::{EngineKind, OTHER, llama_cpp};
 
 /// The most base models, and the most model aliases, that are read. The rest are ignored.
 const BASES_MAX: usize = 256;
@@ -33,6 +33,8 @@ pub struct ModelList {
     pub context_tokens: Option<u64>,
     /// The engine kind, if an `owned_by` field reveals it.
     pub engine: Option<&'static EngineKind>,
+    /// The `status.value` of each model that has one, such as `unloaded`.
+    states: BTreeMap<ModelName, String>,
 }
 
 /// One entry of the response.
@@ -46,10 +48,19 @@ struct ModelListEntry<'a> {
 }
 
 impl ModelList {
-    /// Parses a response body. Returns `None` if it lists no usable model.
+    /// Parses a response body. Returns `None` if it lists no usable model, unless it is clearly an empty list.
     pub fn parse(body: &[u8]) -> Option<Self> {
         let document: Value = serde_json::from_slice(body).ok()?;
-        let list = [&document["data"], &document["models"], &document]
+        let data = &document["data"];
+        // Ollama 0.24 writes an empty list as `null`.
+        if document["object"] == "list"
+            && document["models"].is_null()
+            && (data.is_null() || data.as_array().is_some_and(Vec::is_empty))
+        {
+            return Some(Self::default());
+        }
+
+        let list = [data, &document["models"], &document]
             .into_iter()
             .find_map(Value::as_array)?;
 
@@ -89,37 +100,59 @@ impl ModelList {
             cards,
             context_tokens,
             engine: bases.iter().find_map(ModelListEntry::engine),
+            states: bases
+                .iter()
+                .filter_map(|entry| Some((entry.name.clone(), entry.state()?.to_owned())))
+                .collect(),
         })
     }
 
-    /// Returns the listed cards, followed by cards for the model aliases that `engine` accepts but does not list.
+    /// Returns the cards of the listed models that `engine` serves now, followed by cards for the model aliases that it
+    /// accepts but does not list.
     #[must_use]
-    pub fn cards_with_aliases(&self, engine: &EngineKind) -> Vec<ModelCard> {
+    pub fn served_cards(&self, engine: &EngineKind) -> Vec<ModelCard> {
+        let served = self.cards.iter().filter(|card| {
+            let state = self.states.get(&card.name);
+            state.is_none_or(|state| !engine.models.unserved_states.contains(&state.as_str()))
+        });
+
         let mut seen: BTreeSet<_> = self.cards.iter().map(|card| card.name.clone()).collect();
-        let aliases = self
-            .cards
-            .iter()
+        let aliases = served
+            .clone()
             .filter(|card| !card.is_adapter)
             .flat_map(|card| alias_cards(card, engine))
             .filter(|alias| seen.insert(alias.name.clone()))
             .take(BASES_MAX);
 
-        self.cards.iter().cloned().chain(aliases).collect()
+        served.cloned().chain(aliases).collect()
     }
 }
 
 impl<'a> ModelListEntry<'a> {
     /// Returns the JSON to pass on in the gateway's `/v1/models`, unless it is too large or not in OpenAI's format.
     fn forwarded_json(&self) -> Option<Arc<Value>> {
-        let is_kept =
-            self.value["id"].is_string() && self.value.to_string().len() <= ENTRY_BYTES_MAX;
-        is_kept.then(|| Arc::new(self.value.clone()))
+        self.value["id"].as_str()?;
+
+        // The status is true of one worker only, and contains the engine's command line.
+        let mut entry = self.value.clone();
+        if self.state().is_some() {
+            entry.as_object_mut()?.remove("status");
+        }
+        (entry.to_string().len() <= ENTRY_BYTES_MAX).then(|| Arc::new(entry))
+    }
+
+    /// Returns the state of the model, which llama.cpp lists in router mode.
+    fn state(&self) -> Option<&str> {
+        self.value["status"]["value"].as_str()
     }
 
     fn engine(&self) -> Option<&'static EngineKind> {
         let mut known = EngineKind::KNOWN.into_iter();
         let owner = self.value["owned_by"].as_str()?;
-        known.find(|kind| kind.owners.contains(&owner))
+        let kind = known.find(|kind| kind.models.owners.contains(&owner))?;
+
+        let is_router = kind.is_version_of(&llama_cpp::ROUTER) && self.state().is_some();
+        Some(if is_router { &llama_cpp::ROUTER } else { kind })
     }
 
     /// Parses an entry, which is an object with an `id` or `name`, or a plain string.
@@ -132,7 +165,7 @@ impl<'a> ModelListEntry<'a> {
 
         // The engine kind is not known yet, so try the context length fields of all kinds.
         let kinds = EngineKind::KNOWN.into_iter().chain([&OTHER]);
-        let mut context_fields = kinds.flat_map(|kind| kind.context_fields);
+        let mut context_fields = kinds.flat_map(|kind| kind.models.context_fields);
 
         Some(Self {
             root: value["root"].as_str().filter(|root| !root.is_empty()),
@@ -170,7 +203,7 @@ fn alias_cards(card: &ModelCard, engine: &EngineKind) -> impl Iterator<Item = Mo
     let aliases = card
         .entry
         .as_deref()
-        .map(engine.model_aliases)
+        .map(engine.models.aliases)
         .unwrap_or_default();
 
     aliases
@@ -230,6 +263,7 @@ mod tests {
             json!({"data": [{"id": "a"}, {"id": "b", "context_length": 9}, {"id": "a"}]}),
             json!({"models": [{"name": "a", "root": ""}, {"name": "b", "root": ""}]}),
             json!([{"id": "a", "parent": "x"}, {"id": "b", "parent": "x"}]),
+            json!({"object": "list", "models": ["a", "b"]}),
             json!(["a", "*", "", 7, "b"]),
         ] {
             assert_eq!(

@@ -1,55 +1,127 @@
 //! Support for SGLang 0.5 and 1.0. It refuses requests with status 503, which may also arrive as a stream event.
 
-use covey_prompt::EngineDialect;
+use covey_prompt::{EngineDialect, Refusals};
 use serde_json::Value;
 
+use super::Reported::{Always, If, Never};
 use super::capacity::Offload;
 use super::event_source::KvEventSource;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source, positive};
-use super::{Advice, EngineKind};
+use super::{Advice, Cited, EngineKind, Listing, Progress, Ranks, Reports, Salts};
 
-/// [SGLang](https://github.com/sgl-project/sglang/tree/v1.0.1).
+const VERSION: &str = "1.0.2";
+const ENTRYPOINTS: &str = "python/sglang/srt/entrypoints";
+const HTTP_SERVER: &str = "python/sglang/srt/entrypoints/http_server.py";
+const METRICS: &str = "python/sglang/srt/observability/metrics_collector.py";
+
+/// [SGLang](https://github.com/sgl-project/sglang/tree/v1.0.2).
 pub static SGLANG: EngineKind = EngineKind {
     name: "SGLang",
     dialect: EngineDialect::Sglang,
-    // See the uses of `cache_salt` in https://github.com/sgl-project/sglang/tree/v1.0.1/python/sglang/srt/entrypoints
-    salted_paths: &[
-        "/v1/chat/completions",
-        "/v1/completions",
-        "/v1/responses",
-        "/v1/messages",
-        "/generate",
-    ],
-    // `should_include_usage` in python/sglang/srt/entrypoints/openai/utils.py, commit 4eb606b2.
-    usage_chunk_paths: &["/v1/chat/completions", "/v1/completions"],
-    owners: &["sglang"],
-    context_fields: &["/max_model_len"],
+    salts: Cited::new(
+        ENTRYPOINTS,
+        VERSION,
+        Salts {
+            honored: &[
+                "/v1/chat/completions",
+                "/v1/completions",
+                "/v1/responses",
+                "/v1/messages",
+                "/generate",
+            ],
+            uncertain: &[],
+        },
+    ),
+    ranks: Cited::new(
+        ENTRYPOINTS,
+        VERSION,
+        Ranks {
+            header_paths: &[
+                "/v1/chat/completions",
+                "/v1/completions",
+                "/v1/responses",
+                "/v1/messages",
+            ],
+            body_fields: &[("/generate", "routed_dp_rank")],
+        },
+    ),
+    usage_chunk_paths: Cited::new(
+        "python/sglang/srt/entrypoints/openai/utils.py",
+        VERSION,
+        &["/v1/chat/completions", "/v1/completions"],
+    ),
+    // This counter includes prefills. `generation_tokens_total` grows only when a request ends.
+    progress: Cited::new(
+        METRICS,
+        VERSION,
+        Progress {
+            token_counter: Some("sglang:realtime_tokens_total"),
+            prefill_series: &[],
+        },
+    ),
+    refusals: Cited::new(HTTP_SERVER, VERSION, Refusals::NONE),
+    models: Cited::new(
+        HTTP_SERVER,
+        VERSION,
+        Listing {
+            owners: &["sglang"],
+            context_fields: &["/max_model_len"],
+            ..Listing::NONE
+        },
+    ),
+    reports: Cited::new(
+        METRICS,
+        VERSION,
+        Reports {
+            cached_tokens: If("`--enable-cache-report`"),
+            requests: If("`--enable-metrics`"),
+            kv_usage: If("`--enable-metrics`"),
+            cache_counters: If("`--enable-metrics`"),
+            cache_size: Always,
+            host_cache_size: If("`--enable-metrics`"),
+            context_length: Always,
+            slots: Never,
+            restarts: If("by counters, with `--enable-metrics`"),
+            events: If("`--kv-events-config`"),
+            event_endpoints: If("from `/server_info`"),
+        },
+    ),
     // Older versions have only `/get_server_info`.
     info_routes: &[route("/server_info"), route("/get_server_info")],
     metrics: Some(("sglang:", read_sample)),
+    metrics_path: "/metrics",
+    short_metrics: None,
     // `/health` generates a token unless the engine is busy:
     // https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/entrypoints/http_server.py
     idle_health: Some("/ready"),
+    offload_declarations: &[],
+    boot_id_header: None,
     advice: Advice {
         metrics: "start SGLang with --enable-metrics",
         cached_tokens: "nothing was cached, or SGLang was started without --enable-cache-report",
         caveat: None,
     },
-    ..EngineKind::DEFAULT
 };
 
 /// SGLang before 1.0, which renders prompts differently. Only its server info tells it apart.
 pub(super) static LEGACY_SGLANG: EngineKind = EngineKind {
     name: "SGLang 0.x",
     dialect: EngineDialect::LegacySglang,
-    // Up to 0.5.23, `entrypoints/anthropic/protocol.py` has no `cache_salt`.
-    salted_paths: &[
-        "/v1/chat/completions",
-        "/v1/completions",
-        "/v1/responses",
-        "/generate",
-    ],
+    // `anthropic/protocol.py` has no `cache_salt`.
+    salts: Cited::new(
+        ENTRYPOINTS,
+        "0.5.23",
+        Salts {
+            honored: &[
+                "/v1/chat/completions",
+                "/v1/completions",
+                "/v1/responses",
+                "/generate",
+            ],
+            uncertain: &[],
+        },
+    ),
     ..SGLANG
 };
 
@@ -175,9 +247,8 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
             _ => metrics.add_hits(sample, |hits| &mut hits.device_tokens),
         },
 
-        // `generation_tokens_total` grows only when a request ends, so it cannot prove a stall.
-        "sglang:realtime_tokens_total" => {
-            metrics.add_tokens(sample, sample.label("mode") == Some("decode"))
+        "sglang:realtime_tokens_total" if sample.label("mode") == Some("decode") => {
+            metrics.add_generated_tokens(sample)
         }
         _ => {}
     }

@@ -1,33 +1,95 @@
 //! Support for TensorRT-LLM's `trtllm-serve`.
 
+use covey_prompt::{EngineDialect, Refusal, Refusals};
+
+use super::Reported::{Always, If, Never};
 use super::metrics::{Metrics, Sample};
-use super::{Advice, EngineKind, OTHER};
+use super::{Advice, Cited, EngineKind, Listing, Progress, Ranks, Reports, Salts};
+
+const VERSION: &str = "1.3.0rc4";
+const SERVER: &str = "tensorrt_llm/serve/openai_server.py";
+const METRICS: &str = "tensorrt_llm/metrics/collector.py";
 
 /// [TensorRT-LLM](https://github.com/NVIDIA/TensorRT-LLM).
 pub static TENSORRT_LLM: EngineKind = EngineKind {
     name: "TensorRT-LLM",
+    dialect: EngineDialect::Vllm,
     // Only `openai_chat` passes the salt on. A gpt-oss model uses `chat_harmony` instead, and the served name need not
-    // reveal the model. All other APIs reject the field, and so does chat before version 1.1. See
-    // https://github.com/NVIDIA/TensorRT-LLM/blob/v1.3.0rc4/tensorrt_llm/serve/openai_server.py
-    maybe_salted_paths: &["/v1/chat/completions"],
-    // tensorrt_llm/serve/postprocess_handlers.py, TensorRT-LLM 1.3.0rc4.
-    usage_chunk_paths: &["/v1/chat/completions", "/v1/completions"],
-    owners: &["tensorrt_llm"],
+    // reveal the model. All other APIs reject the field, and so does chat before version 1.1.
+    salts: Cited::new(
+        SERVER,
+        VERSION,
+        Salts {
+            honored: &[],
+            uncertain: &["/v1/chat/completions"],
+        },
+    ),
+    // With attention data parallelism, the metrics show several ranks, but the engine always chooses one itself.
+    ranks: Cited::new(SERVER, VERSION, Ranks::NONE),
+    usage_chunk_paths: Cited::new(
+        "tensorrt_llm/serve/postprocess_handlers.py",
+        VERSION,
+        &["/v1/chat/completions", "/v1/completions"],
+    ),
+    // The token counters grow only when a request ends.
+    progress: Cited::new(METRICS, VERSION, Progress::NONE),
+    // The server reports any exception of `generate_async` with status 400.
+    refusals: Cited::new(
+        "tensorrt_llm/llmapi/llm.py",
+        VERSION,
+        Refusals {
+            errors: &[Refusal {
+                status: 400,
+                message: "LLM is shutting down",
+                treated_as: 503,
+            }],
+            can_be_empty: false,
+        },
+    ),
+    models: Cited::new(
+        "tensorrt_llm/serve/openai_protocol.py",
+        VERSION,
+        Listing {
+            owners: &["tensorrt_llm"],
+            ..Listing::NONE
+        },
+    ),
+    // The gauges and the KV events are newer than the version that the other facts cite.
+    reports: Cited::new(
+        METRICS,
+        "main",
+        Reports {
+            cached_tokens: Always,
+            requests: If("with metrics enabled"),
+            kv_usage: If("with metrics enabled"),
+            cache_counters: Never,
+            cache_size: If("with metrics enabled"),
+            host_cache_size: Never,
+            context_length: Never,
+            slots: Never,
+            restarts: If("by counters, with metrics enabled"),
+            events: If("`kv_events_config`"),
+            event_endpoints: Never,
+        },
+    ),
+    info_routes: &[],
     metrics: Some(("trtllm_", read_sample)),
     // `/metrics` returns iteration statistics as JSON.
     metrics_path: "/prometheus/metrics",
-    refusals: OTHER.refusals,
+    short_metrics: None,
+    idle_health: None,
+    offload_declarations: &[],
+    boot_id_header: None,
     advice: Advice {
         metrics: "set return_perf_metrics and enable_iter_perf_stats in TensorRT-LLM's configuration",
         cached_tokens: "nothing was cached, or kv_cache_config.enable_block_reuse is off",
         caveat: None,
     },
-    ..EngineKind::DEFAULT
 };
 
 /// Records one sample of [TensorRT-LLM's
 /// metrics](https://github.com/NVIDIA/TensorRT-LLM/blob/main/tensorrt_llm/metrics/collector.py). Its token counters grow
-/// only when a request ends, so they can neither prove a stall nor give the current output rate.
+/// only when a request ends, so they cannot give the current output rate.
 fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
     match sample.name {
         "trtllm_num_requests_running" => {

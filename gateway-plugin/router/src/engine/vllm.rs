@@ -2,53 +2,142 @@
 
 use std::collections::BTreeSet;
 
-use covey_prompt::Refusals;
+use covey_prompt::{EngineDialect, Refusal, Refusals};
 use serde_json::Value;
 
+use super::Reported::{Always, If, Never};
 use super::capacity::Offload;
 use super::deferral::AdapterDemand;
 use super::event_source::KvEventSource;
 use super::metrics::{Metrics, Sample};
 use super::server_info::{InfoRoute, Purpose, RANKS_MAX, ServerInfo, event_source};
-use super::{Advice, EngineKind};
+use super::{Advice, Cited, EngineKind, Listing, Progress, Ranks, Reports, Salts};
 
-/// [vLLM](https://github.com/vllm-project/vllm/tree/v0.32.0).
+const VERSION: &str = "0.36.0";
+
+/// [vLLM](https://github.com/vllm-project/vllm/tree/v0.36.0).
 pub static VLLM: EngineKind = EngineKind {
     name: "vLLM",
-    // See the uses of `cache_salt` in https://github.com/vllm-project/vllm/tree/v0.36.0/vllm/entrypoints
-    salted_paths: &[
-        "/v1/chat/completions",
-        "/v1/chat/completions/batch",
-        "/v1/completions",
-        "/v1/responses",
-        "/v1/messages",
-        "/inference/v1/generate",
-        "/generative_scoring",
-        "/v1/systemone",
-        "/v1/embeddings",
-        "/v1/classify",
-        "/v1/score",
-        "/v1/rerank",
-        "/v2/rerank",
-        "/classify",
-        "/score",
-        "/rerank",
-        "/pooling",
-    ],
-    // `should_include_usage` in vllm/entrypoints/serve/utils/api_utils.py, vLLM 0.32.
-    usage_chunk_paths: &["/v1/chat/completions", "/v1/completions"],
-    owners: &["vllm", "vllm-frontend-rs"],
-    context_fields: &["/max_model_len"],
+    dialect: EngineDialect::Vllm,
+    salts: Cited::new(
+        "vllm/entrypoints",
+        VERSION,
+        Salts {
+            uncertain: &[],
+            honored: &[
+                "/v1/chat/completions",
+                "/v1/chat/completions/batch",
+                "/v1/completions",
+                "/v1/responses",
+                "/v1/messages",
+                "/inference/v1/generate",
+                "/generative_scoring",
+                "/v1/systemone",
+                "/v1/embeddings",
+                "/v1/classify",
+                "/v1/score",
+                "/v1/rerank",
+                "/v2/rerank",
+                "/classify",
+                "/score",
+                "/rerank",
+                "/pooling",
+            ],
+        },
+    ),
+    // The pooling APIs, such as `/v1/embeddings`, read no rank.
+    ranks: Cited::new(
+        "vllm/entrypoints/serve/engine/serving.py",
+        VERSION,
+        Ranks {
+            header_paths: &[
+                "/v1/chat/completions",
+                "/v1/chat/completions/batch",
+                "/v1/completions",
+                "/v1/responses",
+                "/v1/messages",
+                "/inference/v1/generate",
+                "/generative_scoring",
+                "/v1/audio/transcriptions",
+                "/v1/audio/translations",
+            ],
+            body_fields: &[],
+        },
+    ),
+    usage_chunk_paths: Cited::new(
+        "vllm/entrypoints/serve/utils/api_utils.py",
+        VERSION,
+        &["/v1/chat/completions", "/v1/completions"],
+    ),
+    // vLLM counts a prompt only at its first output token, so only the cache usage changes during a long chunked prefill.
+    progress: Cited::new(
+        "vllm/v1/metrics/loggers.py",
+        VERSION,
+        Progress {
+            token_counter: Some("vllm:generation_tokens_total"),
+            prefill_series: &[
+                "vllm:prompt_tokens_total",
+                "vllm:kv_cache_usage_perc",
+                "vllm:gpu_cache_usage_perc",
+                "vllm:iteration_tokens_total_count",
+            ],
+        },
+    ),
+    // After SIGTERM with `--shutdown-timeout`, `/health` keeps returning 200. A text request then gets status 500,
+    // because the tokenizer threads are gone. A request with token IDs gets status 200 and no output, from
+    // `_reject_add_in_shutdown`.
+    refusals: Cited::new(
+        "vllm/v1/engine/core.py",
+        VERSION,
+        Refusals {
+            errors: &[Refusal {
+                status: 500,
+                message: "cannot schedule new futures after shutdown",
+                treated_as: 503,
+            }],
+            can_be_empty: true,
+        },
+    ),
+    models: Cited::new(
+        "vllm/entrypoints/openai/models/serving.py",
+        VERSION,
+        Listing {
+            owners: &["vllm", "vllm-frontend-rs"],
+            context_fields: &["/max_model_len"],
+            ..Listing::NONE
+        },
+    ),
+    reports: Cited::new(
+        "vllm/v1/metrics/loggers.py",
+        VERSION,
+        Reports {
+            cached_tokens: If("`--enable-prompt-tokens-details`"),
+            requests: Always,
+            kv_usage: Always,
+            cache_counters: Always,
+            cache_size: If("yes, but not with the Rust frontend of 0.32"),
+            host_cache_size: If(
+                "with `OffloadingConnector` in current versions, after the first request",
+            ),
+            context_length: Always,
+            slots: Never,
+            restarts: If("by start time, or by counters with several API servers"),
+            events: If("`--kv-events-config`"),
+            event_endpoints: If("from `/kv_event_sources`"),
+        },
+    ),
     info_routes: &[InfoRoute {
         path: "/kv_event_sources",
         purpose: Purpose::Events,
         read: parse_event_sources,
     }],
     metrics: Some(("vllm:", read_sample)),
+    metrics_path: "/metrics",
     // A full scrape takes 10 ms in the process that streams all tokens. The filter works only with the trailing slash.
     short_metrics: Some(concat!(
         "/metrics/?name[]=process_start_time_seconds",
         "&name[]=vllm:cache_config_info",
+        "&name[]=vllm:kv_offload_config_info",
         "&name[]=vllm:num_requests_running",
         "&name[]=vllm:num_requests_waiting",
         "&name[]=vllm:num_requests_waiting_by_reason",
@@ -64,21 +153,19 @@ pub static VLLM: EngineKind = EngineKind {
         "&name[]=vllm:kv_cache_usage_perc",
         "&name[]=vllm:gpu_cache_usage_perc",
     )),
-    // Only the `OffloadingConnector` has these metrics. Most have no series before their first use.
-    offload_declaration: Some("# TYPE vllm:kv_offload_"),
-    // After SIGTERM with `--shutdown-timeout`, `/health` keeps returning 200. A text request then gets status 500,
-    // because the tokenizer threads are gone. A request with token IDs gets status 200 and no output. See
-    // `_reject_add_in_shutdown` in https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/v1/engine/core.py
-    refusals: Refusals {
-        messages: &["cannot schedule new futures after shutdown"],
-        can_be_empty: true,
-    },
+    idle_health: None,
+    // The metrics of the `OffloadingConnector` have no series before the engine's first step. The Rust frontend declares
+    // the first one even without that connector.
+    offload_declarations: &[
+        ("# TYPE vllm:kv_offload_config_info ", Offload::SizePending),
+        ("# TYPE vllm:kv_offload_", Offload::UnknownSize),
+    ],
+    boot_id_header: None,
     advice: Advice {
         metrics: "start vLLM without --disable-log-stats",
         cached_tokens: "nothing was cached, or vLLM was started without --enable-prompt-tokens-details",
         caveat: None,
     },
-    ..EngineKind::DEFAULT
 };
 
 /// Parses
@@ -118,6 +205,7 @@ fn tcp_port(endpoint: &Value) -> Option<u16> {
 fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
     match sample.name {
         "vllm:cache_config_info" => read_cache_config(metrics, sample),
+        "vllm:kv_offload_config_info" => read_offload_config(metrics, sample),
 
         "vllm:num_requests_running" => {
             metrics.add_requests(sample, |requests| &mut requests.running)
@@ -153,21 +241,9 @@ fn read_sample(metrics: &mut Metrics, sample: &Sample<'_>) {
             _ => {}
         },
 
-        "vllm:generation_tokens_total" => metrics.add_tokens(sample, true),
-        // These series show progress, for stall detection. vLLM counts a prompt only at its first output token, so only
-        // the cache usage changes during a long chunked prefill. Request counts are excluded, because they change in a
-        // stalled engine too.
-        "vllm:prompt_tokens_total" => {
-            metrics.add_prompt_tokens(sample);
-            metrics.add_activity(sample);
-        }
-        "vllm:kv_cache_usage_perc" | "vllm:gpu_cache_usage_perc" => {
-            metrics.add_kv_usage(sample);
-            metrics.add_activity(sample);
-        }
-        "vllm:iteration_tokens_total_count" => {
-            metrics.add_activity(sample);
-        }
+        "vllm:generation_tokens_total" => metrics.add_generated_tokens(sample),
+        "vllm:prompt_tokens_total" => metrics.add_prompt_tokens(sample),
+        "vllm:kv_cache_usage_perc" | "vllm:gpu_cache_usage_perc" => metrics.add_kv_usage(sample),
         _ => {}
     }
 }
@@ -230,7 +306,17 @@ fn read_cache_config(metrics: &mut Metrics, sample: &Sample<'_>) {
         .is_some_and(|value| value.eq_ignore_ascii_case("false"));
 
     let offload_gib = sample.numeric_label::<f64>("kv_offloading_size");
-    if offload_gib.is_some_and(|gib| gib > 0.0) {
-        metrics.offload = Offload::UnknownSize;
-    }
+    values.is_offloading_configured = offload_gib.is_some_and(|gib| gib > 0.0);
+}
+
+/// Records one offloading tier. Only the tier in host memory states its size: see `CPUOffloadingInfo` in
+/// `vllm/v1/kv_offload/cpu`.
+fn read_offload_config(metrics: &mut Metrics, sample: &Sample<'_>) {
+    let tier = match sample.numeric_label("cpu_kv_cache_size_tokens") {
+        Some(tokens) => Offload::Tokens(tokens),
+        None => Offload::UnknownSize,
+    };
+
+    let values = metrics.rank_mut(sample);
+    values.offload = values.offload.with_tier(tier);
 }

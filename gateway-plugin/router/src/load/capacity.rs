@@ -53,6 +53,8 @@ pub(crate) struct Scrape<'a> {
     pub(crate) report: &'a Report,
     /// The scrape may have overtaken anything that happened after this time.
     pub(crate) as_of: Instant,
+    /// The size of the cache that the KV usage gauge refers to, or `None` if either is unknown.
+    pub(crate) cache_tokens: Option<u64>,
     /// The KV usage gauge, converted to tokens.
     pub(crate) used_tokens: Option<u64>,
     /// The requests that all gateways had in flight at the worker.
@@ -93,9 +95,29 @@ struct LastScrape {
     received_at: Instant,
     as_of: Instant,
     requests: u32,
+    cache_tokens: Option<u64>,
     used_tokens: Option<u64>,
     running: u32,
     progress: Option<u64>,
+    prompt_tokens: u64,
+    generated_tokens: u64,
+}
+
+impl LastScrape {
+    /// Returns whether the engine has generated tokens between this scrape and the `next` one, but has prefilled nothing.
+    fn is_followed_only_by_decoding(&self, next: &Scrape<'_>) -> bool {
+        let report = next.report;
+        let generated = report
+            .generated_tokens
+            .saturating_sub(self.generated_tokens);
+
+        // A prompt may be counted only after its prefill, but its KV blocks show up at once. Decoding needs whole blocks too.
+        let new_blocks = u64::from(self.running) * u64::from(report.block_tokens.unwrap_or(1));
+        let used_max = self
+            .used_tokens
+            .map(|used| used.saturating_add(generated).saturating_add(new_blocks));
+        generated > 0 && report.prompt_tokens == self.prompt_tokens && next.used_tokens <= used_max
+    }
 }
 
 /// A worker's current limits in requests, for logs.
@@ -186,14 +208,30 @@ impl Capacity {
         self.reservations.add(estimate, sequences_max, adapter, now)
     }
 
-    /// Returns the length that the engine's queue would have with this many requests, as a multiple of its slots.
-    pub(crate) fn excess(&self, requests: u32) -> f64 {
-        let Some(slots @ 1..) = self.limit.estimated_slots() else {
-            return 0.0;
-        };
+    /// Returns the length that the engine's queue would have with `new` in addition to `load`, as a multiple of the
+    /// requests that it runs at once. By Little's law, `new` waits for that many service times.
+    pub(crate) fn excess(&self, load: Load, new: Load, now: Instant) -> f64 {
+        let requests = load.plus(new).requests.saturating_sub(self.deferred);
+        let slots = self.limit.estimated_slots().unwrap_or(u32::MAX);
+        let running = slots.min(self.requests_in_memory(load, new, now)).max(1);
 
-        let waiting = requests.saturating_sub(self.deferred).saturating_sub(slots);
-        f64::from(waiting) / f64::from(slots)
+        f64::from(requests.saturating_sub(running)) / f64::from(running)
+    }
+
+    /// Returns how many requests of the same mean size as `load` and `new` fit into the GPU's KV cache. Without a usage
+    /// gauge that corrects their estimated sizes, any number does.
+    fn requests_in_memory(&self, load: Load, new: Load, now: Instant) -> u32 {
+        let Some(cache_tokens) = self.last_scrape.and_then(|last| last.cache_tokens) else {
+            return u32::MAX;
+        };
+        let all = load.plus(new);
+        if all.pinned_tokens <= cache_tokens {
+            return u32::MAX;
+        }
+
+        let measured = self.pinned_tokens_max(load, now).unwrap_or(u64::MAX);
+        let tokens = load.pinned_tokens.min(measured) as f64 + new.pinned_tokens as f64;
+        (f64::from(all.requests) * cache_tokens as f64 / tokens) as u32
     }
 
     /// Returns whether the engine contradicts the peers' load, for example because a peer's connections hang.
@@ -242,15 +280,13 @@ impl Capacity {
             return false;
         };
 
-        let is_testing_limit =
-            !self.limit.is_stated() && Some(load.requests) >= self.limit.estimated_slots();
         let has_unconfirmed_requests =
             load.requests >= self.limit.get() / 2 && last.requests < most_of(load.requests);
         let has_unconfirmed_tokens = last
             .used_tokens
             .is_some_and(|used| load.pinned_tokens.saturating_sub(used) > cache_tokens / 4);
 
-        is_testing_limit
+        self.limit.is_tested_by(load.requests)
             || has_unconfirmed_requests
             || has_unconfirmed_tokens
             || self.delay_limit.get(now).is_some()
@@ -288,9 +324,12 @@ impl Capacity {
             received_at: now,
             as_of: scrape.as_of,
             requests: requests.all(),
+            cache_tokens: scrape.cache_tokens,
             used_tokens: scrape.used_tokens,
             running: requests.running,
             progress,
+            prompt_tokens: scrape.report.prompt_tokens,
+            generated_tokens: scrape.report.generated_tokens,
         });
 
         let gauges = Gauges {
@@ -298,6 +337,8 @@ impl Capacity {
             waiting: self.waiting_for_slots(requests, scrape),
             sent: self.competing(requests, scrape.sent),
             is_fresh,
+            has_only_decoded: previous
+                .is_some_and(|previous| previous.is_followed_only_by_decoding(scrape)),
         };
         self.deferred = scrape.sent - gauges.sent;
         self.limit.on_scrape(gauges, now);

@@ -12,20 +12,22 @@
 //! A limit that does not follow from stated slots is a guess. It holds requests back only with admission control or
 //! several tenants (I20), and otherwise just guides the choice of worker and zone.
 //!
+//! Scoring needs the slots sooner than the limit does, and can afford a mistake. It also uses the pool's [`LargestBatch`].
+//!
 //! An engine can run out of compute long before it runs out of slots. With several tenants, a [`DelayLimit`] therefore
 //! keeps its queue short whatever the cause.
 //!
 //! Upholds I17: a single scrape that lacks requests raises no limit, and a learned limit is probed upwards.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tracing::debug;
 
+use super::largest_batch::LargestBatch;
 use crate::clock::Instant;
 
-/// The slots that an engine is assumed to have until it shows more.
-const ASSUMED_SLOTS_MIN: u32 = 8;
+/// The fewest slots that an engine is assumed to have once it has run more than its learned slots.
+const RAISED_SLOTS_MIN: u32 = 8;
 /// The consecutive scrapes with a queue and a steady batch size that reveal the slots.
 const SATURATED_SCRAPES: u32 = 3;
 
@@ -47,6 +49,8 @@ pub(crate) struct Gauges {
     pub(crate) sent: u32,
     /// Whether the engine has updated its metrics since the previous scrape.
     pub(crate) is_fresh: bool,
+    /// Whether the engine has generated tokens since the previous scrape, but has prefilled nothing.
+    pub(crate) has_only_decoded: bool,
 }
 
 impl Gauges {
@@ -77,8 +81,6 @@ impl Gauges {
 enum Slots {
     #[default]
     Unknown,
-    /// At least the largest batch in the pool. This guess affects scoring, but holds no request back.
-    Assumed(u32),
     Learned(u32),
     Stated(u32),
 }
@@ -90,6 +92,10 @@ pub(crate) struct ConcurrencyLimit {
     /// The batch size in the previous scrape.
     running: u32,
     saturated_scrapes: u32,
+    /// Whether any request was waiting in the previous scrape.
+    had_waiting: bool,
+    /// The largest batch of this worker or, as of its last scrape, of its pool.
+    pub(crate) largest_batch: LargestBatch,
     /// The slow start window, which is the limit until the slots are known.
     window: Option<u32>,
     /// When the window was first found full since the last scrape.
@@ -126,15 +132,26 @@ impl ConcurrencyLimit {
     pub(crate) const fn slots(&self) -> Option<u32> {
         match self.slots {
             Slots::Learned(slots) | Slots::Stated(slots) => Some(slots),
-            Slots::Unknown | Slots::Assumed(_) => None,
+            Slots::Unknown => None,
         }
     }
 
-    /// Returns the best guess at the slots, or `None` for an engine that has reported nothing.
-    pub(crate) const fn estimated_slots(&self) -> Option<u32> {
+    /// Returns the best guess at the slots, or `None` if nothing suggests that the engine can be full.
+    pub(crate) fn estimated_slots(&self) -> Option<u32> {
+        let full_batch = self.largest_batch.size_if_full();
         match self.slots {
-            Slots::Assumed(slots) | Slots::Learned(slots) | Slots::Stated(slots) => Some(slots),
-            Slots::Unknown => None,
+            Slots::Stated(slots) => Some(slots),
+            Slots::Learned(slots) => Some(slots.min(full_batch.unwrap_or(u32::MAX))),
+            Slots::Unknown => full_batch,
+        }
+    }
+
+    /// Returns whether a scrape with this many requests in the engine could change what is known about the slots.
+    pub(super) fn is_tested_by(&self, requests: u32) -> bool {
+        match self.slots {
+            Slots::Stated(_) => false,
+            Slots::Learned(slots) if requests >= slots => true,
+            Slots::Learned(_) | Slots::Unknown => self.largest_batch.is_tested_by(requests),
         }
     }
 
@@ -151,8 +168,8 @@ impl ConcurrencyLimit {
         match (self.slots, self.window) {
             (Slots::Stated(_), _) => "stated slots",
             (Slots::Learned(_), _) => "learned slots",
-            (Slots::Unknown | Slots::Assumed(_), Some(_)) => "slow start",
-            (Slots::Unknown | Slots::Assumed(_), None) => "no request metrics",
+            (Slots::Unknown, Some(_)) => "slow start",
+            (Slots::Unknown, None) => "no request metrics",
         }
     }
 
@@ -178,6 +195,7 @@ impl ConcurrencyLimit {
         }
 
         let hides_requests = self.hides_requests(gauges, now);
+        self.record_batch(gauges);
         self.learn_slots(gauges);
         self.grow_window(gauges, hides_requests);
 
@@ -185,14 +203,6 @@ impl ConcurrencyLimit {
         if hides_requests && let Slots::Learned(slots) = &mut self.slots {
             *slots = slots.saturating_add(slots.div_ceil(4));
             self.missing_since = None;
-        }
-    }
-
-    /// Makes the assumed slots equal to the highest assumption in the worker's pool, which is `pool_slots`. With a lower
-    /// one, the worker would look full, and never get the request that proves otherwise.
-    pub(crate) fn share_assumption(&mut self, pool_slots: &AtomicU32) {
-        if let Slots::Assumed(slots) = &mut self.slots {
-            *slots = pool_slots.fetch_max(*slots, Ordering::Relaxed).max(*slots);
         }
     }
 
@@ -217,6 +227,21 @@ impl ConcurrencyLimit {
         now >= *self.missing_since.get_or_insert(now) + wait
     }
 
+    fn record_batch(&mut self, gauges: Gauges) {
+        // A request also waits for the current step to end, and behind prefills. If it has been passed over by steps that
+        // only decoded, the engine had no room for it.
+        let has_waiting = gauges.waiting > 0 && gauges.running > 0;
+        let had_waiting = std::mem::replace(&mut self.had_waiting, has_waiting);
+        let batch = LargestBatch {
+            size: gauges.running,
+            is_full: has_waiting
+                && had_waiting
+                && gauges.has_only_decoded
+                && gauges.running == self.running,
+        };
+        self.largest_batch = self.largest_batch.max(batch);
+    }
+
     fn learn_slots(&mut self, gauges: Gauges) {
         let running = gauges.running;
         let previous = std::mem::replace(&mut self.running, running);
@@ -236,19 +261,13 @@ impl ConcurrencyLimit {
             return;
         }
 
-        let doubled = running.saturating_mul(2).max(ASSUMED_SLOTS_MIN);
-        self.slots = match self.slots {
-            Slots::Unknown => Slots::Assumed(doubled),
-            _ if gauges.has_queue() => self.slots,
-            // A batch of exactly this size may be a full one, so it proves nothing.
-            Slots::Assumed(slots) if running > slots => {
-                // Slot counts are usually powers of two, and guessing too many would hide that the engine is full.
-                let requests = running.saturating_add(gauges.waiting);
-                Slots::Assumed(requests.checked_next_power_of_two().unwrap_or(u32::MAX))
-            }
-            Slots::Learned(slots) if running > slots => Slots::Learned(doubled),
-            Slots::Assumed(_) | Slots::Learned(_) | Slots::Stated(_) => self.slots,
-        };
+        // A batch of exactly the learned size may be a full one, so it proves nothing.
+        if let Slots::Learned(slots) = &mut self.slots
+            && running > *slots
+            && !gauges.has_queue()
+        {
+            *slots = running.saturating_mul(2).max(RAISED_SLOTS_MIN);
+        }
     }
 
     /// Grows the window to a multiple of the requests that the engine took without queueing them.
@@ -338,6 +357,7 @@ mod tests {
     struct Engine {
         limit: ConcurrencyLimit,
         now: Instant,
+        is_prefilling: bool,
     }
 
     impl Engine {
@@ -349,6 +369,7 @@ mod tests {
                 waiting,
                 sent,
                 is_fresh: true,
+                has_only_decoded: !self.is_prefilling,
             };
             self.limit.on_scrape(gauges, self.now);
             self.limit.get()
@@ -370,13 +391,18 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_may_be_full_does_not_raise_the_assumed_slots() {
+    fn one_request_that_keeps_waiting_beside_the_largest_batch_reveals_the_slots_to_scoring() {
         let mut engine = Engine::default();
-        let assumed = [0, 8, 9].map(|running| {
-            engine.scrape(running, 0, running);
+        let scrapes = [(13, 0), (9, 1), (9, 1), (13, 1), (13, 1), (2, 0), (14, 0)];
+        let estimates = scrapes.map(|(running, waiting)| {
+            engine.scrape(running, waiting, running + waiting);
+            assert_eq!(engine.limit.slots(), None);
             engine.limit.estimated_slots()
         });
-        assert_eq!(assumed, [Some(8), Some(8), Some(16)]);
+        assert_eq!(
+            estimates,
+            [None, None, None, None, Some(13), Some(13), None]
+        );
     }
 
     #[test]
@@ -411,12 +437,15 @@ mod tests {
 
     #[test]
     fn requests_that_wait_for_the_next_step_or_for_long_prompts_do_not_make_an_engine_full() {
-        let mut engine = Engine::default();
+        let mut engine = Engine {
+            is_prefilling: true,
+            ..Engine::default()
+        };
         let small_batches = [(3, 1), (0, 2), (4, 0), (1, 5), (2, 4), (3, 3), (5, 1)];
         for (running, waiting) in small_batches.into_iter().chain([(60, 12); 3]) {
             engine.scrape(running, waiting, running + waiting);
             assert_eq!(engine.limit.slots(), None);
-            assert!(engine.limit.estimated_slots() >= Some(running + waiting));
+            assert_eq!(engine.limit.estimated_slots(), None);
         }
     }
 }

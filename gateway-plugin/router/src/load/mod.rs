@@ -12,6 +12,7 @@ mod external_load;
 mod kv_controller;
 mod kv_meter;
 mod kv_usage;
+mod largest_batch;
 mod progress;
 mod reservations;
 
@@ -26,6 +27,7 @@ pub(crate) use self::external_load::Averages;
 use self::external_load::ExternalLoad;
 pub(crate) use self::kv_controller::{Control, KvController};
 pub(crate) use self::kv_meter::{PlacedPrompt, Reading};
+pub(crate) use self::largest_batch::LargestBatch;
 pub(crate) use self::progress::PrefillRate;
 use self::progress::Progress;
 pub(crate) use self::reservations::ReservationId;

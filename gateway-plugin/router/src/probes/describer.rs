@@ -20,6 +20,8 @@ pub(super) struct Describer {
     /// This gateway's own results. Where they are `None`, the worker's existing description stays in effect.
     models: Option<ModelList>,
     server_info: Option<ServerInfo>,
+    /// Whether `models` is empty only because it cannot be read.
+    is_model_list_substitute: bool,
     /// When the request for the model list was started, if it is still in flight.
     models_started_at: Option<Instant>,
     server_info_search: Option<Search>,
@@ -84,6 +86,7 @@ impl Describer {
         };
 
         let result = reply.read(|_, body| ModelList::parse(body));
+        self.is_model_list_substitute &= result.is_err();
         match mutate_read(result, ModelList::default) {
             Ok(models) => {
                 engine.record_read(Probe::Models, None);
@@ -119,6 +122,7 @@ impl Describer {
         };
         if needs_substitute && access.is_unavailable() {
             self.models = Some(ModelList::default());
+            self.is_model_list_substitute = true;
             self.record(engine);
         }
     }
@@ -265,7 +269,10 @@ impl Describer {
                 description.engine = listed;
             }
             description.context_tokens = models.context_tokens.or(description.context_tokens);
-            description.models = models.cards_with_aliases(description.engine);
+            description.models = models.served_cards(description.engine);
+            description.serves_nothing = description.models.is_empty()
+                && description.engine.models.can_be_empty
+                && !self.is_model_list_substitute;
         }
         Some(description)
     }

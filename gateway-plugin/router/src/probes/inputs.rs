@@ -13,6 +13,7 @@ use tracing::{info, warn};
 use super::owners::Owners;
 use crate::clock::{AtomicInstant, Clock, Instant};
 use crate::config::{Role, SharedConfig};
+use crate::engine::EngineKind;
 use crate::engine::Report;
 use crate::mesh::{MeshLink, unreachable_share};
 use crate::prediction::FeedState;
@@ -291,6 +292,13 @@ impl Probes {
             let is_harmless = match probe {
                 Probe::Health => true,
                 Probe::Models => !worker.peek_spec().models.is_empty(),
+                Probe::Metrics
+                    if worker
+                        .reported_engine()
+                        .is_some_and(EngineKind::lacks_metrics) =>
+                {
+                    true
+                }
                 Probe::Metrics | Probe::ServerInfo => error == Some(ReadError::Empty),
             };
             let message = match error {

@@ -363,8 +363,9 @@ impl Scraper {
         };
         let capacity = worker.capacity_tokens(reported, &config);
 
-        // Do not warn about a missing cache size while the server info could still supply it.
+        // Do not warn about a missing cache size while the engine could still supply it.
         if !self.has_warned
+            && reported.offload != Offload::SizePending
             && (capacity.is_some() || engine.access(Probe::ServerInfo).own.is_some())
         {
             let lacks_rank_capacity =

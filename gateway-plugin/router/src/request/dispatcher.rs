@@ -116,7 +116,7 @@ impl Dispatcher {
         let is_new = self.clock.since(self.listed_at.get()) < ENGINE_START_MAX;
         let starting = fleet
             .workers()
-            .filter(|worker| worker.description().base().is_none())
+            .filter(|worker| !worker.description().has_known_models())
             .count();
         let served_it = |worker: &Arc<Worker>| {
             let models = self.fleet.earlier_models_of(worker);
@@ -134,8 +134,8 @@ impl Dispatcher {
             .map(|model| model.card().id())
             .collect();
         match name {
-            // Without any model, the workers are at fault and not the name. Clients do not retry after 404.
-            Some(name) if !known.is_empty() => Rejection::UnknownModel {
+            // If no model is known, the workers may be at fault and not the name. Clients do not retry after 404.
+            Some(name) if !known.is_empty() || fleet.serves_nothing() => Rejection::UnknownModel {
                 name: name.chars().take(256).collect(),
                 known,
             },

@@ -113,7 +113,7 @@ impl Lease {
         let mut lease = Self {
             dispatcher: Arc::clone(dispatcher),
             request: Arc::clone(request),
-            output: Output::for_request(request).with_refusals(grant.worker.engine().refusals),
+            output: Output::for_request(request).with_refusals(*grant.worker.engine().refusals),
             scheduler,
             worker: grant.worker,
             incarnation: grant.incarnation,

@@ -164,8 +164,13 @@ impl Grant {
             capacity.forget_external_load();
         }
         let after = capacity.reservations.total().plus(peers);
-        let excess = capacity.excess(after.requests);
+        let counted = Load {
+            requests: after.requests.saturating_sub(before.requests),
+            ..estimate
+        };
+        let excess = capacity.excess(before, counted, context.now);
         drop(capacity);
+        context.pool.state.record_start(excess > 0.0);
 
         self.reservation = Some(Reservation {
             worker: Arc::clone(worker),

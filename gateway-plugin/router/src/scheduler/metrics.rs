@@ -201,6 +201,7 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
     let scrape = Scrape {
         report,
         as_of: now - Duration::from_micros(measurement.scrape_us) - SCRAPE_MARGIN,
+        cache_tokens: usage.map(|(_, size)| size),
         used_tokens: usage.map(|(ppm, size)| (f64::from(ppm) / 1e6 * size as f64) as u64),
         sent: measurement.sent,
         target_queue: measurement.tolerated,
@@ -224,7 +225,7 @@ pub(crate) fn apply(schedulers: &Schedulers, worker: &Worker, measurement: &Meas
     if let Some(pool) = pool
         && worker.role().generates()
     {
-        capacity.limit.share_assumption(&pool.state.assumed_slots);
+        capacity.limit.largest_batch = pool.state.share_batch(capacity.limit.largest_batch);
     }
     let was_corrected = capacity.reservations.total() != load_before;
     let limits = capacity.current_limits(now);

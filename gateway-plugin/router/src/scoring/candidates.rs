@@ -303,10 +303,17 @@ impl Workers for Candidates<'_> {
         )
     }
 
-    fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64 {
-        let load = &self.worker(worker).load;
+    fn waiting_tokens(&self, worker: WorkerNo, load: Load, pinned_tokens: u64) -> u64 {
+        let new = Load {
+            requests: 1,
+            pinned_tokens,
+            ..Load::default()
+        };
+        let capacity = &self.worker(worker).load.capacity;
+        let excess = capacity.lock().excess(load, new, self.needs.now);
+
         let pool = &self.model.pool().state;
-        let waiting_us = load.capacity.lock().excess(requests) * micros(pool.service_time()) as f64;
+        let waiting_us = excess * micros(pool.service_time()) as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
         (waiting_us * pool.prefill_rate.waiting_tokens_per_us()) as u64
     }
@@ -350,6 +357,10 @@ impl Workers for Candidates<'_> {
 
     fn decoding_share(&self) -> f64 {
         self.model.pool().state.decoding_share()
+    }
+
+    fn room_share(&self) -> f64 {
+        self.model.pool().state.room_share()
     }
 
     fn last_used_at(&self, worker: WorkerNo) -> Instant {

@@ -98,7 +98,7 @@ pub struct ScoreTerms {
     /// The delay to the worker's running requests: a fraction of the prefill for each decoding request, the time to
     /// read the contexts, and a fixed cost per request.
     pub delay: u64,
-    /// Tokens that an average worker could compute while the request waits for a slot.
+    /// Tokens that an average worker could compute while the request waits for a slot or for KV cache memory.
     pub busy: u64,
     /// Tokens that an average worker could compute during a round trip to the worker's zone, or 0 for a local worker.
     pub distance: u64,

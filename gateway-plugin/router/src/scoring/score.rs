@@ -107,9 +107,12 @@ pub(crate) trait Workers {
     /// Returns how many of the queued tokens the worker has not computed yet.
     fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64;
 
-    /// Returns the wait for a free slot if the worker had `requests` requests, expressed as the tokens that an average
-    /// worker could prefill in that time.
-    fn waiting_tokens(&self, worker: WorkerNo, requests: u32) -> u64;
+    /// Returns how long a request that needs `pinned_tokens` of KV cache waits for a slot and for memory behind `load`,
+    /// expressed as the tokens that an average worker could prefill in that time.
+    fn waiting_tokens(&self, worker: WorkerNo, load: Load, pinned_tokens: u64) -> u64;
+
+    /// Returns the fraction of recent requests whose engine had room to start them at once, from 0 to 1.
+    fn room_share(&self) -> f64;
 
     /// Returns the round-trip time to the worker's zone, expressed like [`Self::waiting_tokens`].
     fn distance_tokens(&self, worker: WorkerNo) -> u64;
@@ -259,6 +262,8 @@ struct Scorer<'a, F> {
     tuning: &'a Tuning,
     /// See [`amortized_share`].
     amortized_share: f64,
+    /// See [`wait_weight`].
+    wait_weight: f64,
     /// The longest prefix that any worker has according to placements, or is assumed to have.
     deepest_tokens: u64,
 }
@@ -279,6 +284,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             decoding_share,
             tuning,
             amortized_share: amortized_share(query, tuning),
+            wait_weight: wait_weight(fleet.room_share(), tuning),
             deepest_tokens: query.sources.placed.deepest_tokens(),
         }
     }
@@ -581,10 +587,11 @@ impl<'a, F: Workers> Scorer<'a, F> {
         let prefill_cost =
             queued_cost + uncached as f64 * slowness + tuning.moved_weight * moved as f64;
 
-        // The prefill queue drains while the request waits for a slot, so only the rest of that wait counts.
-        let slot_wait = self
+        // The prefill queue drains while the request waits for room, so only the rest of that wait counts.
+        let pinned = prompt_tokens.saturating_sub(self.query.shared_tokens.max(pending_prefix));
+        let wait = self
             .fleet
-            .waiting_tokens(worker, load.requests.saturating_add(1))
+            .waiting_tokens(worker, load, pinned)
             .saturating_sub(queued);
 
         let terms = ScoreTerms {
@@ -592,7 +599,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             uncached: uncached_cost as u64,
             evicted: (tuning.evicted_weight * evicted) as u64,
             delay: self.delay_cost(load, prefill_cost) as u64,
-            busy: (tuning.busy_weight * slot_wait as f64) as u64,
+            busy: (self.wait_weight * wait as f64) as u64,
             distance: self.fleet.distance_tokens(worker),
         };
         Scored {
@@ -708,6 +715,15 @@ fn amortized_share(query: &Query<'_>, tuning: &Tuning) -> f64 {
     // A tiny cost is waived. Otherwise, a new worker would get no requests for as long as any holder is idle.
     let is_negligible = own_share * (query.shared_tokens as f64) < tuning.request_tokens;
     if is_negligible { 1.0 } else { 1.0 - own_share }
+}
+
+/// Returns the weight of a wait in a full engine.
+///
+/// While the pool has room, the wait is avoidable, and worth a cache miss. In a full pool, a request that moves only takes
+/// another one's turn, and its prefill lengthens all queues. The extra weight therefore fades quickly as the pool fills:
+/// it is halved once a sixth of the requests wait.
+fn wait_weight(room_share: f64, tuning: &Tuning) -> f64 {
+    tuning.busy_weight * (1.0 + tuning.avoidable_wait_weight * room_share.powi(4))
 }
 
 /// Returns the highest rendezvous weight for `key` in a part of the ring, and the worker that has it.

@@ -588,7 +588,7 @@ fn cancellations_do_not_shorten_the_wait_of_patient_clients() {
     let _running = fleet.fill("a");
 
     let mut patient = Vec::new();
-    for _ in 0..599 {
+    for _ in 0..539 {
         let _cancelled = fleet.enqueue(Tenant::ANONYMOUS, 2);
         patient.extend(fleet.enqueue(Tenant::ANONYMOUS, 1));
         fleet.wait_ms(1_000);

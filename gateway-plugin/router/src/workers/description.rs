@@ -10,6 +10,8 @@ use crate::engine::{EngineKind, KvEventSource, ModelCard, any_model};
 pub struct Description {
     /// The model names that the worker accepts. The first is the base model to which its KV events belong.
     pub models: Vec<ModelCard>,
+    /// Whether `models` is empty because the engine has no model at the moment. Otherwise, an empty list is unknown.
+    pub serves_nothing: bool,
     /// The context length: the most tokens that a prompt and its output can have together.
     pub context_tokens: Option<u64>,
     /// The endpoints at which the worker publishes KV events.
@@ -27,6 +29,12 @@ impl Description {
         self.models.first().map(|card| &card.base)
     }
 
+    /// Returns whether it is known which models the worker serves, even if there are none.
+    #[must_use]
+    pub const fn has_known_models(&self) -> bool {
+        !self.models.is_empty() || self.serves_nothing
+    }
+
     /// Applies the settings to the `reported` description, which is `None` until the worker has answered a probe.
     pub(super) fn effective(spec: &WorkerSpec, reported: Option<&Self>, config: &Config) -> Self {
         // The report can come from a peer, which must not make this gateway connect to other hosts.
@@ -36,8 +44,17 @@ impl Description {
             None
         };
 
+        let serves_nothing =
+            spec.models.is_empty() && reported.is_some_and(|reported| reported.serves_nothing);
+        let models = if serves_nothing {
+            Vec::new()
+        } else {
+            models(spec, reported.map(|reported| &reported.models[..]), config)
+        };
+
         Self {
-            models: models(spec, reported.map(|reported| &reported.models[..]), config),
+            models,
+            serves_nothing,
             context_tokens: spec
                 .context_tokens
                 .or(reported.and_then(|reported| reported.context_tokens)),

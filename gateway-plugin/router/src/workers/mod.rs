@@ -135,7 +135,7 @@ impl Fleet {
 
     /// Returns the models that a worker served before this gateway started, unless its current ones are known.
     pub(crate) fn earlier_models_of(&self, worker: &Worker) -> Option<&BTreeSet<String>> {
-        if worker.description().base().is_some() {
+        if worker.description().has_known_models() {
             return None;
         }
         self.earlier_models.get()?.get(&worker.id().to_string())

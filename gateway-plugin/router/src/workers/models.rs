@@ -15,7 +15,7 @@ use super::pool::Pool;
 use super::worker::{Worker, WorkerNo};
 use crate::bits::Bits;
 use crate::config::{Config, Policy, RoutingMode};
-use crate::engine::{ANY_MODEL, ModelCard, any_model};
+use crate::engine::{ANY_MODEL, EngineKind, ModelCard, any_model};
 
 /// The most models that are remembered for a cold start after their last worker has left.
 const KEPT_MODELS_MAX: usize = 1_024;
@@ -169,6 +169,8 @@ impl Model {
 pub struct Models {
     /// A hash table, so that the cost of a request does not depend on the number of models.
     by_name: Table<String, Arc<Model>>,
+    /// The models of engines that accept several spellings of a name, by the normalized name.
+    by_normalized_name: Table<String, Arc<Model>>,
     sorted: Vec<Arc<Model>>,
     /// The models that only some workers of their pool have.
     by_scope: Table<u32, Arc<Model>>,
@@ -303,6 +305,14 @@ impl Models {
             .filter_map(|card| by_name.get(&card.id()))
             .min_by_key(|model| model.workers().is_empty())
             .cloned();
+        let by_normalized_name = sorted
+            .iter()
+            .filter(|model| model.card.name == model.card.base)
+            .filter_map(|model| {
+                let normalize = model.pool.engine().models.normalize?;
+                Some((normalize(&model.card.id()), Arc::clone(model)))
+            })
+            .collect();
         let by_scope = sorted
             .iter()
             .filter(|model| model.workers().len() < model.pool.workers().len())
@@ -313,6 +323,7 @@ impl Models {
             default,
             by_scope,
             by_name,
+            by_normalized_name,
             sorted,
             pools_by_id: pools
                 .values()
@@ -334,7 +345,15 @@ impl Models {
         self.by_name
             .get(name)
             .or_else(|| self.find_qualified_adapter(name))
+            .or_else(|| self.find_other_spelling(name))
             .or_else(|| self.by_name.get(ANY_MODEL))
+    }
+
+    /// Resolves a name that an engine would take for one of its models, as Ollama takes `smol` for `Smol:latest`.
+    fn find_other_spelling(&self, name: &str) -> Option<&Arc<Model>> {
+        EngineKind::KNOWN
+            .into_iter()
+            .find_map(|kind| self.by_normalized_name.get(&kind.models.normalize?(name)))
     }
 
     /// Resolves a name in SGLang's [`base:adapter` syntax](https://docs.sglang.io/advanced_features/lora.html).

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use covey_crdt::id::ModelName;
 use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_crdt::limits::BYTES_PER_TOKEN;
 use covey_prompt::{RequestKind, Tokenizer};
+use crossbeam::atomic::AtomicCell;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -20,7 +21,7 @@ use super::worker::{Worker, WorkerNo};
 use crate::clock::{Instant, micros};
 use crate::config::{Config, ReuseSettings, Role};
 use crate::engine::{EngineKind, OTHER, any_model};
-use crate::load::{Averages, PrefillRate};
+use crate::load::{Averages, LargestBatch, PrefillRate};
 use crate::prediction::{CacheCurve, CheckResult, CheckResults, Curve, TokenDensity};
 use crate::random::mix;
 use crate::registers::Topic;
@@ -221,8 +222,9 @@ pub(crate) struct PoolState {
     waiting_for_headroom: AtomicUsize,
     pub(crate) retries: RetryBudget,
     pub(crate) prefill_rate: Arc<PrefillRate>,
-    /// The highest slot count that any worker is assumed to have, because it neither states nor has shown its own.
-    pub(crate) assumed_slots: AtomicU32,
+    largest_batch: AtomicCell<LargestBatch>,
+    /// The fraction of recent requests that were sent to a full engine.
+    full_share: AtomicCell<f64>,
     pub(crate) averages: Averages,
     pub(crate) density: TokenDensity,
     pub(crate) checks: CheckResults,
@@ -242,6 +244,25 @@ impl PoolState {
         self.waiting.store(waiting, Ordering::Relaxed);
         self.waiting_for_headroom
             .store(waiting_for_headroom, Ordering::Relaxed);
+    }
+
+    /// Adds a worker's largest batch to the evidence, and returns the largest batch of all workers.
+    pub(crate) fn share_batch(&self, batch: LargestBatch) -> LargestBatch {
+        let largest = self.largest_batch.load().max(batch);
+        self.largest_batch.store(largest);
+        largest
+    }
+
+    /// Returns the fraction of recent requests whose engine had room to start them at once.
+    pub(crate) fn room_share(&self) -> f64 {
+        1.0 - self.full_share.load()
+    }
+
+    /// Records whether a request was sent to a full engine.
+    pub(crate) fn record_start(&self, is_engine_full: bool) {
+        let share = self.full_share.load();
+        self.full_share
+            .store(share + (f64::from(is_engine_full) - share) * SERVICE_WEIGHT);
     }
 
     /// Returns the mean time for which a request occupies a slot.

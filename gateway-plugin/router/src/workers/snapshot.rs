@@ -30,6 +30,15 @@ impl FleetSnapshot {
         self.resolve(&self.listed)
     }
 
+    /// Returns whether there are workers, and all of them say that they have no model.
+    #[must_use]
+    pub fn serves_nothing(&self) -> bool {
+        !self.listed.is_empty()
+            && self
+                .workers()
+                .all(|worker| worker.description().serves_nothing)
+    }
+
     /// Returns the workers with these numbers.
     pub fn resolve<'a>(
         &'a self,

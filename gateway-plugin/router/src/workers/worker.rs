@@ -443,16 +443,30 @@ impl Worker {
                 .is_some_and(|report| report.is_prefix_caching_off)
     }
 
-    /// Returns a warning if the engine has more data-parallel ranks than the settings list. Only an engine's first worker
-    /// has this warning.
+    /// Returns a warning if the `data_parallel` setting does not suit the engine. Only an engine's first worker has this
+    /// warning.
     ///
-    /// The ranks are not added automatically, because vLLM numbers them differently in its metrics and in the rank
-    /// header if `--data-parallel-start-rank` is set, and rejects a request for an unknown rank.
+    /// Ranks are not added automatically, because vLLM numbers them differently in its metrics and in the rank header if
+    /// `--data-parallel-start-rank` is set, and rejects a request for an unknown rank.
     #[must_use]
-    pub fn unaddressed_ranks_warning(&self) -> Option<String> {
-        let ranks = self.reported.lock().metrics.as_ref()?.engine_ranks?;
+    pub fn ranks_warning(&self) -> Option<String> {
         let spec = self.spec();
-        if ranks <= spec.ranks || spec.rank().is_some_and(|rank| rank > 0) {
+        if spec.rank().is_some_and(|rank| rank > 0) {
+            return None;
+        }
+
+        let engine = self.reported_engine()?;
+        if !engine.reads_ranks()? {
+            return spec.rank().map(|_| {
+                format!(
+                    "{} does not let a request choose its data-parallel rank: remove `data_parallel` from this worker",
+                    engine.name
+                )
+            });
+        }
+
+        let ranks = self.reported.lock().metrics.as_ref()?.engine_ranks?;
+        if ranks <= spec.ranks {
             return None;
         }
 
@@ -696,9 +710,17 @@ impl Worker {
 
     /// Stores the description. Returns whether it has changed.
     pub(super) fn record_description(&self, description: Description) -> bool {
-        let stored = &mut self.reported.lock().description;
-        let has_changed = stored.as_ref() != Some(&description);
-        *stored = Some(description);
+        let mut reported = self.reported.lock();
+        let has_changed = reported.description.as_ref() != Some(&description);
+        let engine = description.engine;
+        let before = reported.description.replace(description);
+        drop(reported);
+
+        if before.is_none_or(|before| !before.engine.is_version_of(engine))
+            && let Some(warning) = self.ranks_warning()
+        {
+            warn!(worker = %self.id, "{warning}");
+        }
         has_changed
     }
 
@@ -754,7 +776,7 @@ impl Worker {
 
         let previous_ranks = before.as_ref().and_then(|before| before.engine_ranks);
         if previous_ranks != report.engine_ranks
-            && let Some(warning) = self.unaddressed_ranks_warning()
+            && let Some(warning) = self.ranks_warning()
         {
             warn!(worker = %self.id, "{warning}");
         }

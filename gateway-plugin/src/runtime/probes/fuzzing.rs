@@ -9,7 +9,7 @@ const URL: &str = "http://127.0.0.1:8000";
 /// Parses `body` as a model list, as metrics and as server info, and exercises each result like the real probes.
 pub fn read_page(body: &[u8]) {
     let kinds = covey_router::engine::EngineKind::KNOWN;
-    black_box(ModelList::parse(body).map(|list| kinds.map(|kind| list.cards_with_aliases(kind))));
+    black_box(ModelList::parse(body).map(|list| kinds.map(|kind| list.served_cards(kind))));
 
     let metrics = Metrics::parse(&String::from_utf8_lossy(body));
     let document = serde_json::from_slice(body).unwrap_or_default();

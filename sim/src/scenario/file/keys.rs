@@ -499,7 +499,7 @@ impl AdmissionControl {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [limits]")]
 pub(super) struct LimitKeys {
-    /// How long a request may queue for a free worker or KV cache headroom before it gets status 429. Default: 10
+    /// How long a request may queue for a free worker or KV cache headroom before it gets status 429. Default: 9
     /// minutes.
     pub(super) queue_timeout: Option<Time>,
 }

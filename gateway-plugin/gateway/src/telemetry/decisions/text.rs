@@ -199,7 +199,7 @@ fn candidates(decision: &DecisionView) -> String {
 
     for line in [
         "all values in tokens. The lowest score wins. It is the sum of these weighted terms: the queue,",
-        "the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait for a slot (busy)",
+        "the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait in a full engine (busy)",
     ] {
         let _ = writeln!(out, "{:<10} {line}", "");
     }

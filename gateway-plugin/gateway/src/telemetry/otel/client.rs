@@ -7,8 +7,6 @@ use axum::http::{Request, Response};
 use bytes::{Bytes, BytesMut};
 use opentelemetry_http::{HttpClient, HttpError};
 
-/// The timeout for exporting one batch, including retries.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit for a collector's response, which is normally just a few bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
@@ -16,10 +14,10 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Client(reqwest::Client);
 
 impl Client {
-    pub(super) fn new() -> Result<Self, reqwest::Error> {
+    pub(super) fn new(timeout: Duration) -> Result<Self, reqwest::Error> {
         let redirect = reqwest::redirect::Policy::none;
         covey::internal::http_client(|builder| {
-            builder.no_proxy().redirect(redirect()).timeout(TIMEOUT)
+            builder.no_proxy().redirect(redirect()).timeout(timeout)
         })
         .map(Self)
     }

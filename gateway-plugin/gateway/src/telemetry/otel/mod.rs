@@ -6,6 +6,8 @@
 mod client;
 mod exporter;
 
+use std::env::var;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
@@ -16,6 +18,7 @@ use opentelemetry_http::HeaderExtractor;
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider,
 };
@@ -34,6 +37,7 @@ use crate::telemetry::DECISION_TARGET;
 const QUEUED_SPANS_MAX: usize = 4_096;
 /// How often a partial batch is exported.
 const EXPORT_INTERVAL: Duration = Duration::from_millis(200);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the remaining spans to be exported.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,13 +70,17 @@ where
 {
     let processor = batch_processor(traces).map_err(|error| StartError(error.to_string()))?;
 
-    // If the client sends a trace context, its sampling decision takes precedence.
-    let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(traces.sample)));
-    let provider = SdkTracerProvider::builder()
+    let mut builder = SdkTracerProvider::builder()
         .with_resource(resource(config))
-        .with_sampler(sampler)
-        .with_span_processor(processor)
-        .build();
+        .with_span_processor(processor);
+
+    // The default sampler traces every request, unless `OTEL_TRACES_SAMPLER` is set. If the client sends a trace context,
+    // its sampling decision takes precedence.
+    if traces.sample < 1.0 {
+        let sampler = Sampler::TraceIdRatioBased(traces.sample);
+        builder = builder.with_sampler(Sampler::ParentBased(Box::new(sampler)));
+    }
+    let provider = builder.build();
 
     let layer = tracing_opentelemetry::layer()
         .with_tracer(provider.tracer("covey"))
@@ -88,33 +96,60 @@ where
 
 /// Starts the background thread that sends batches of spans to the collector.
 fn batch_processor(traces: &Traces) -> Result<BatchSpanProcessor, Box<dyn std::error::Error>> {
+    let timeout = export_timeout();
     let exporter = SpanExporter::builder()
         .with_http()
-        .with_http_client(Client::new()?)
+        .with_http_client(Client::new(timeout)?)
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(traces.endpoint.as_str())
-        .with_timeout(client::TIMEOUT)
+        .with_timeout(timeout)
         .build()?;
     let exporter = BlockingExporter::new(exporter)?;
 
+    let queued_spans_max = number_in("OTEL_BSP_MAX_QUEUE_SIZE", 1..=1 << 20);
+    let interval_ms = number_in("OTEL_BSP_SCHEDULE_DELAY", 1..=3_600_000);
     let config = BatchConfigBuilder::default()
-        .with_max_queue_size(QUEUED_SPANS_MAX)
-        .with_scheduled_delay(EXPORT_INTERVAL)
-        .build();
-    Ok(BatchSpanProcessor::new(exporter, config))
+        .with_max_queue_size(queued_spans_max.map_or(QUEUED_SPANS_MAX, |spans| spans as usize))
+        .with_scheduled_delay(interval_ms.map_or(EXPORT_INTERVAL, Duration::from_millis));
+    Ok(BatchSpanProcessor::new(exporter, config.build()))
 }
 
-/// Returns the attributes that identify this gateway in every trace.
+/// Reads a number from an environment variable. A value outside `range` counts as unset.
+fn number_in(name: &str, range: RangeInclusive<u64>) -> Option<u64> {
+    let number = var(name).ok()?.parse().ok()?;
+    range.contains(&number).then_some(number)
+}
+
+/// Returns the timeout for exporting one batch, including retries.
+fn export_timeout() -> Duration {
+    let variables = [
+        "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT",
+        "OTEL_EXPORTER_OTLP_TIMEOUT",
+    ];
+    let ms = variables
+        .into_iter()
+        .find_map(|name| number_in(name, 1..=3_600_000));
+    ms.map_or(EXPORT_TIMEOUT, Duration::from_millis)
+}
+
+/// Returns the attributes that identify this gateway in every trace. The environment can add and replace some.
 fn resource(config: &Config) -> Resource {
     let attributes = [
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
         KeyValue::new("service.namespace", config.covey.mesh.cluster.clone()),
         KeyValue::new("service.instance.id", config.covey.mesh.name.to_string()),
     ];
-    Resource::builder_empty()
+    let mut builder = Resource::builder_empty()
         .with_service_name("covey-gateway")
         .with_attributes(attributes)
-        .build()
+        .with_detector(Box::new(EnvResourceDetector::new()));
+
+    if let Ok(name) = var("OTEL_SERVICE_NAME")
+        && !name.is_empty()
+    {
+        builder = builder.with_service_name(name);
+    }
+    builder.build()
 }
 
 /// Makes a span the child of the client's `traceparent`. Invalid headers are ignored.

@@ -876,7 +876,7 @@ impl Dispatch {
             && !self.has_healthy(fleet, model, &self.retries.next())
             && fleet
                 .workers()
-                .any(|worker| worker.description().base().is_none())
+                .any(|worker| !worker.description().has_known_models())
     }
 
     /// Looks for the worker that has the request's stored response. Returns whether the request waits for it.
@@ -922,7 +922,7 @@ impl Dispatch {
             None if fleet.workers().next().is_some()
                 && fleet
                     .workers()
-                    .all(|worker| worker.description().base().is_some()) =>
+                    .all(|worker| worker.description().has_known_models()) =>
             {
                 None
             }

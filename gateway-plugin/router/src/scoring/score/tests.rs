@@ -122,7 +122,12 @@ impl Workers for Numbers {
         &Tuning::DEFAULT
     }
 
-    fn waiting_tokens(&self, _: WorkerNo, requests: u32) -> u64 {
+    fn room_share(&self) -> f64 {
+        0.0
+    }
+
+    fn waiting_tokens(&self, _: WorkerNo, load: Load, _: u64) -> u64 {
+        let requests = load.requests + 1;
         u64::from(requests.saturating_sub(self.slots)) * 5_000
     }
 

@@ -106,6 +106,9 @@ struct SharedDescription {
     /// Whether the owner has yet to read the server info. If so, a missing value is unknown rather than absent.
     #[serde(default)]
     is_partial: bool,
+    /// Omitted if it is false. A gateway that cannot decode this field then still gets the other descriptions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    serves_nothing: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -180,6 +183,7 @@ pub(crate) fn encode_description(description: &Description, reads: Reads) -> Opt
         slots: description.slots,
         engine: description.engine.name.to_owned(),
         is_partial: reads.get(Probe::ServerInfo).is_none(),
+        serves_nothing: has_models && description.serves_nothing,
     };
 
     let mut register = encode(&shared);
@@ -202,6 +206,7 @@ pub(crate) fn decode_description(
     let shared: SharedDescription = rmp_serde::from_slice(register).ok()?;
     let mut description = Description {
         models: Vec::new(),
+        serves_nothing: shared.serves_nothing,
         context_tokens: shared.context_tokens,
         events: shared.events.and_then(SharedSource::parse),
         slots: shared.slots,
@@ -230,6 +235,7 @@ pub(crate) fn decode_description(
     } else {
         let current = current?;
         description.models.clone_from(&current.models);
+        description.serves_nothing = current.serves_nothing;
         description.context_tokens = description.context_tokens.or(current.context_tokens);
     }
     Some(description)

@@ -92,7 +92,7 @@ compared   WORKER    CACHED    QUEUED  UNCACHED   EVICTED     DELAY      BUSY   
            w0         4,096       300     7,944     1,986       128         0    10,358
            w3             0         0    12,040     3,010       128         0    15,178
            all values in tokens. The lowest score wins. It is the sum of these weighted terms: the queue,
-           the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait for a slot (busy)
+           the uncached prompt (by default twice), evicted blocks, the delay of running requests, and the wait in a full engine (busy)
 ";
     assert_eq!(shown(hit()), expected);
 }
