@@ -83,7 +83,7 @@ page-tests: dashboard
 verify: lint ## Also check features, rustdoc, the API, licences and advisories (ADVISORY_DB=FOLDER)
 	@.ci/verify
 
-reference: cargo ## Regenerate the reference pages for settings, commands, metrics and scenario keys
+reference: cargo ## Regenerate the reference pages for settings, commands, metrics, scenario keys and engines
 	@COVEY_WRITE_GOLDEN=1 $(TEST) --tests -- reference::
 
 figures: release ## Regenerate the simulated tables and charts in the documentation (TRACES=FOLDER)

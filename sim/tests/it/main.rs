@@ -9,6 +9,7 @@ mod differential;
 mod engines;
 mod fair_shares;
 mod fleets;
+mod full_engines;
 mod gateway_lifecycle;
 mod mesh_results;
 mod networks;

@@ -95,10 +95,10 @@ fn no_delay_is_shorter_than_the_network_allows_even_with_wrong_clocks() {
 #[test]
 fn the_engines_block_size_determines_the_traffic_for_token_ids_and_kv_events_but_not_for_text() {
     // Returns how many times as large a gateway's updates are as they would be with 64-token blocks.
-    // The two runs route differently, and need several hundred requests for that to average out.
+    // The two runs route differently, and need thousands of requests for that to average out.
     let growth = |keys: &str, block_size: &str| {
         let [small, large] = [block_size, "engine.block_tokens = 64"].map(|block_size| {
-            let window = "warmup = '0s'\nduration = '120s'";
+            let window = "warmup = '0s'\nduration = '480s'";
             let mut comparison = run(&[LOAD, window, keys, block_size]);
             comparison.methods.remove(0).mean.mesh.unwrap().whole
         });

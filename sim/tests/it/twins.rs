@@ -71,10 +71,18 @@ fn waiting_that_keeps_the_caches_from_thrashing_is_no_loss() {
 
 #[test]
 fn a_backlog_after_a_fault_is_a_loss_only_if_least_connections_clears_it_sooner() {
-    for (seed, is_loss) in [(183, false), (40_084, true)] {
-        let twins = [Twin::NoFault];
-        let scenario = RandomScenario::from_seed(seed, &twins).unwrap().scenario();
-        let run = TwinRun::all(&scenario, &twins).unwrap().remove(0);
+    // With the second weight, conversations stay at their workers however long the queues are.
+    for (uncached_weight, is_loss) in [(2, false), (1_000, true)] {
+        let tuning = format!("tuning.uncached_weight = {uncached_weight}");
+        let file = include_str!("../../scenarios/checks/backlog-after-drain.toml");
+        let scenario = Scenario::parse(
+            &format!("{tuning}\n{file}"),
+            Path::new("test.toml"),
+            Overrides::default(),
+        );
+        let run = TwinRun::all(&scenario.unwrap(), &[Twin::NoFault])
+            .unwrap()
+            .remove(0);
 
         assert!(run.gaps[0].is_after_faults, "{run:?}");
         assert!(run.gaps.iter().any(|gap| gap.spread > 0.0), "{run:?}");

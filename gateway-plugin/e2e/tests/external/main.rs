@@ -6,6 +6,7 @@ mod agents;
 mod engines;
 mod envoy;
 mod llama_cpp;
+mod ollama;
 mod second_day;
 mod upgrade;
 

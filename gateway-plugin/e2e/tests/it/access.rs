@@ -233,3 +233,22 @@ async fn requests_that_change_the_gateway_need_a_known_host_and_a_token() {
             .contains("admin.token_file")
     );
 }
+
+/// Hazard: Ollama checks the origin against its own list, and responds with 403.
+#[tokio::test]
+async fn a_worker_sees_only_origins_that_the_gateway_has_not_allowed() {
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let gateway = gateway(&[&worker], &["cors_origins = ['https://chat.example.com']"]).await;
+
+    for (origin, is_forwarded) in [
+        ("https://chat.example.com", false),
+        ("https://other.example.com", true),
+    ] {
+        let request = gateway.post(CHAT).header("origin", origin);
+        assert_eq!(status_of(request.json(&chat_body("x", false))).await, 200);
+        assert_eq!(
+            worker.requests().pop().unwrap().header("origin").is_some(),
+            is_forwarded
+        );
+    }
+}

@@ -156,3 +156,47 @@ async fn doctor_suspects_a_load_balancer_if_engines_take_turns() {
         .await;
     }
 }
+
+/// Hazard: vLLM states the size only after its first step, and a guess that was published before cannot be raised.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_stated_size_of_host_memory_replaces_the_guess() {
+    const HOST: &str =
+        "vllm:kv_offload_config_info{engine=\"0\",cpu_kv_cache_size_tokens=\"{}\"} 1.0\n";
+    let host = |tokens: &str| HOST.replace("{}", tokens);
+
+    for (tiers, expected) in [
+        (host("3000000"), 3_000_000),
+        (host("20000000"), 20_000_000),
+        (host("None"), 8_000_000),
+        // The Rust frontend declares the metric even without offloading.
+        (
+            "vllm:prompt_tokens_total{engine=\"0\"} 9.0\n".to_owned(),
+            1_000_000,
+        ),
+        // A further tier, such as a disk, states no size.
+        (host("3000000") + &host(""), 8_000_000),
+        (host("") + &host("20000000"), 20_000_000),
+    ] {
+        let before = "vllm:cache_config_info{engine=\"0\",block_size=\"4\",num_gpu_blocks=\"250000\"} 1.0\n\
+                      # TYPE vllm:kv_offload_config_info gauge\n";
+        let worker = engine("vllm", "/metrics", before.to_owned()).await;
+        let gateway = gateway(&[&worker], &[]).await;
+        let scrapes = || {
+            worker
+                .requests()
+                .iter()
+                .filter(|it| it.path() == "/metrics")
+                .count()
+        };
+        until("it has been scraped", || scrapes() >= 3).await;
+        until_replicated_size(&gateway, None).await;
+
+        let after = format!("{before}{tiers}");
+        worker.set_script(move |request| match request.path() {
+            "/metrics" => vec![reply("200 OK", "text/plain", &after)],
+            "/v1/models" => json_page(&json!({"data": [{"id": MODEL, "owned_by": "vllm"}]})),
+            _ => missing("404 Not Found"),
+        });
+        until_replicated_size(&gateway, Some(expected)).await;
+    }
+}

@@ -126,7 +126,11 @@ async fn ollama_serves_a_model_without_its_default_tag_and_doctor_names_its_limi
             predicted(&gateway.chat(&chat(short, 0, 200)).await) > 0,
             "one cache"
         );
-        until_doctor(&gateway, &["never reported cached tokens: Ollama does not"]).await;
+        until_doctor(
+            &gateway,
+            &["never reported cached tokens: Ollama reports them from"],
+        )
+        .await;
     }
 }
 

@@ -95,7 +95,7 @@ async fn reported_tokens_count_at_all_gateways_and_after_a_restart() {
         until_read("the key has no tokens left", read, |it| it == "0").await;
         let refused = response_of(ask(gateway, 0)).await;
         assert!(
-            header(&refused, "retry-after").parse::<u64>().unwrap() > 1_000
+            header(&refused, "retry-after") == "120"
                 && header(&refused, "x-ratelimit-reset-tokens").starts_with('2')
         );
         let (status, error) = error_of(refused).await;

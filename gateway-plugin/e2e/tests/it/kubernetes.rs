@@ -229,3 +229,50 @@ async fn a_url_without_a_port_gets_the_port_of_the_service() {
         assert_eq!(found, [format!("http://127.0.1.1{expected}")], "{url}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_api_server_is_reached_through_a_proxy_unless_it_is_exempt() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let cluster = Cluster::start().await;
+    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": {},
+        "addressType": "IPv4", "endpoints": [{"addresses": ["127.0.0.1"], "conditions": {}}], "ports": []});
+    cluster.event("ADDED", "endpointslices", "a", slice);
+    let worker = FakeWorker::serving(MODEL).await;
+    let service = format!(
+        "workers = [{{ url = 'http://vllm:{}', discover = 'endpoints' }}]",
+        worker.address.port()
+    );
+
+    for (no_proxy, is_proxied) in [("example.com", true), ("127.0.0.1", false)] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = format!("http://{}", listener.local_addr().unwrap());
+        let (tunnels, opened) = std::sync::mpsc::channel();
+        let server = cluster.address;
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(client.read_u8().await.unwrap());
+                }
+                assert!(head.starts_with(format!("CONNECT {server} ").as_bytes()));
+                let _ = tunnels.send(());
+                client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+                let mut server = tokio::net::TcpStream::connect(server).await.unwrap();
+                tokio::spawn(async move {
+                    tokio::io::copy_bidirectional(&mut client, &mut server).await
+                });
+            }
+        });
+
+        let env = [
+            ("HTTPS_PROXY", &*proxy),
+            ("NO_PROXY", no_proxy),
+            ("no_proxy", no_proxy),
+        ];
+        let gateway = Process::with_env(&[], &[&service, &cluster.setting()], &env).await;
+        let status = async || gateway.chat(&chat(MODEL, 0, 9)).await.status();
+        until_read("the pod serves", status, |status| *status == 200).await;
+        assert_eq!(opened.try_recv().is_ok(), is_proxied);
+    }
+}

@@ -67,7 +67,7 @@ fn json_reply(body: &Value) -> Vec<Step> {
     vec![reply("200 OK", "application/json", &body.to_string())]
 }
 
-/// Checks what one request costs. The quota is one token per second, so `Retry-After` shows the debt in tokens.
+/// Checks what one request costs. The quota is one token per second, so the time in the error shows the debt in tokens.
 async fn assert_charge(
     path: &str,
     body: Value,
@@ -83,7 +83,12 @@ async fn assert_charge(
     let refused = tenant.chat(false).await;
     assert_eq!(refused.status(), 429, "{path}");
 
-    let debt: u64 = header(&refused, "retry-after").parse().unwrap();
+    let retry_after: u64 = header(&refused, "retry-after").parse().unwrap();
+    let (_, error) = error_of(refused).await;
+    let debt = error["message"].as_str().unwrap().rsplit(' ').nth(1);
+    let debt: u64 = debt.unwrap().parse().unwrap();
+    assert_eq!(retry_after, debt.min(120));
+
     let refilled_max = started.elapsed().as_secs() + 1;
     assert!(
         debt + refilled_max >= *expected.start() && debt <= *expected.end(),

@@ -2,10 +2,12 @@
 //! cached are compared with those that the engine reports.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
 
 use super::installation::BLOCK_TOKENS;
 use crate::kit::*;
@@ -27,6 +29,10 @@ pub(crate) struct Turn {
     /// Whether the engine no longer had all whole blocks of the previous prompt.
     pub(crate) is_evicted: bool,
     pub(crate) text: String,
+    /// The request's messages.
+    pub(crate) messages: Vec<Value>,
+    /// From sending the request to the end of its response.
+    pub(crate) period: Range<SystemTime>,
 }
 
 impl Turn {
@@ -79,6 +85,16 @@ pub(crate) struct Plan {
 
 /// Runs all conversations of a plan. Each turn goes to the next gateway, and every second one is streamed.
 pub(crate) async fn run(gateways: &[String], plan: Plan) -> Vec<Result<Turn, Failure>> {
+    run_limited(gateways, plan, plan.parallel).await
+}
+
+/// Like [`run`], but conversations wait for their next turn while `in_flight_max` requests are in flight.
+pub(crate) async fn run_limited(
+    gateways: &[String],
+    plan: Plan,
+    in_flight_max: usize,
+) -> Vec<Result<Turn, Failure>> {
+    let permits = Semaphore::new(in_flight_max);
     let next = AtomicUsize::new(plan.first);
     let lane = async || {
         let http = crate::kit::client();
@@ -88,7 +104,7 @@ pub(crate) async fn run(gateways: &[String], plan: Plan) -> Vec<Result<Turn, Fai
             if conversation >= plan.first + plan.conversations {
                 return turns;
             }
-            turns.extend(converse(&http, gateways, plan, conversation).await);
+            turns.extend(converse(&http, gateways, plan, conversation, &permits).await);
         }
     };
     let lanes = (0..plan.parallel).map(|_| lane());
@@ -104,6 +120,7 @@ async fn converse(
     gateways: &[String],
     plan: Plan,
     conversation: usize,
+    permits: &Semaphore,
 ) -> Vec<Result<Turn, Failure>> {
     let mut messages = Vec::new();
     let mut turns: Vec<Result<Turn, Failure>> = Vec::new();
@@ -114,7 +131,9 @@ async fn converse(
             .collect();
         messages.push(json!({"role": "user", "content": format!("{id}: {}", words.join(", "))}));
         let gateway = &gateways[(conversation + turn) % gateways.len()];
+        let permit = permits.acquire().await;
         let mut result = chat(http, gateway, plan.model, &id, &messages, turn % 2 == 1).await;
+        drop(permit);
         if let (Ok(turn), Some(Ok(previous))) = (&mut result, turns.last()) {
             turn.is_evicted = turn.cached_tokens + (BLOCK_TOKENS as u64) < previous.prompt_tokens;
         }
@@ -149,6 +168,7 @@ pub(crate) async fn chat(
         body["stream"] = json!(true);
         body["stream_options"] = json!({"include_usage": true});
     }
+    let sent_at = SystemTime::now();
     let request = http
         .post(format!("{gateway}/v1/chat/completions"))
         .header("x-request-id", id)
@@ -193,6 +213,8 @@ pub(crate) async fn chat(
         prompt_tokens,
         is_evicted: false,
         text,
+        messages: messages.to_vec(),
+        period: sent_at..SystemTime::now(),
     })
 }
 

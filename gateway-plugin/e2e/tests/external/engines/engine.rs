@@ -58,6 +58,10 @@ impl Engine {
         format!("http://127.0.0.1:{}", self.ports.http)
     }
 
+    pub(crate) fn events_url(&self) -> String {
+        format!("tcp://127.0.0.1:{}", self.ports.events)
+    }
+
     /// Returns the settings with which a gateway reads the events of worker `id`.
     pub(crate) fn event_settings(&self, id: &str) -> [String; 2] {
         let setting = |key: &str, port: u16| format!("{id}.{key} = 'tcp://127.0.0.1:{port}'");
@@ -91,6 +95,13 @@ impl Engine {
     pub(crate) async fn metric(&self, name: &str) -> f64 {
         let address = ([127, 0, 0, 1], self.ports.http).into();
         Api::new(address, address).metric(name).await
+    }
+
+    pub(crate) async fn has_metric(&self, name: &str) -> bool {
+        let address = ([127, 0, 0, 1], self.ports.http).into();
+        metric(&Api::new(address, address), name, &[])
+            .await
+            .is_some()
     }
 
     /// Starts the engine again at the same address.

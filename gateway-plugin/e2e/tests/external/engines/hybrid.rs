@@ -102,6 +102,31 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation, cach
     report.add(&what, 0.95, samples.len(), &wrong);
     check_estimates(report, cache, since_first_loss(&text));
     check_losses(report, cache, [samples, since_first_loss(&text)]);
+
+    if matches!(cache, Cache::Host) {
+        check_stated_size(report, &engines).await;
+    }
+}
+
+/// Checks that the gateways use the size of the host tier, if this version of the engine states it.
+async fn check_stated_size(report: &mut Report, engines: &[Engine]) {
+    if !engines[0].has_metric("vllm:kv_offload_config_info").await {
+        report.progress("host: the engine does not state the size of its tier");
+        return;
+    }
+
+    let gateway = gateway_at(&[engines[0].url()], &[NO_MODELS]).await;
+    let read = async || gateway.router().link().records().first()?.capacity_tokens;
+    let tokens = until_read("the cache size", read, Option::is_some).await;
+
+    // 16 MiB are 2,048 blocks.
+    let wrong = (tokens != Some(65_536)).then(|| format!("{tokens:?} tokens"));
+    report.add(
+        "host: gateways that use the stated size of the tier",
+        1.0,
+        1,
+        wrong.as_slice(),
+    );
 }
 
 fn print(runs: &[(Arm, &Run)]) {

@@ -208,6 +208,6 @@ impl Installation {
 }
 
 /// Returns the directory of the modules that replace the engines' code for GPUs.
-fn python_modules() -> PathBuf {
+pub(super) fn python_modules() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/external/engines/python")
 }

@@ -5,6 +5,7 @@
 
 mod adapters;
 mod admission;
+mod cache_history;
 mod calibrate;
 mod comparison;
 mod conversations;

@@ -8,7 +8,8 @@
 //! - [`pools`] sends requests for both models. No setting names a model.
 //! - [`faults`] resets the caches, and kills an engine.
 
-use super::conversations::{Plan, run};
+use super::cache_history::CacheHistory;
+use super::conversations::{Plan, run, run_limited};
 use super::engine::Engine;
 use super::faults::mismatches;
 use super::fleet::{Endpoints, Fleet, Setup};
@@ -42,6 +43,8 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation) {
     pass_self_checks(&fleet).await;
     pools::check(report, &fleet).await;
     compare_predictions(report, &fleet).await;
+    let history = CacheHistory::record(installation, &engines[..2]);
+    compare_under_eviction(report, &fleet, history).await;
     faults::reset(report, &engines, &fleet).await;
     faults::restart(report, &mut engines, &fleet).await;
 }
@@ -102,6 +105,10 @@ async fn compare_predictions(report: &mut Report, fleet: &Fleet) {
         turns.len(),
         &mismatches(&turns),
     );
+}
+
+/// Runs more conversations than the caches hold, with so many requests in flight that the engines are often full.
+async fn compare_under_eviction(report: &mut Report, fleet: &Fleet, mut history: CacheHistory) {
     let eviction = Plan {
         name: "eviction",
         model: MODEL,
@@ -109,22 +116,41 @@ async fn compare_predictions(report: &mut Report, fleet: &Fleet) {
         conversations: 60,
         turns: 4,
         words: 150,
-        parallel: 14,
+        parallel: 24,
     };
-    let turns = run(&fleet.urls(), eviction).await;
-    let evicted = turns
+    let mut turns = run_limited(&fleet.urls(), eviction, 14).await;
+    let total = turns.len();
+
+    // Otherwise, a gateway that always predicts a hit could pass.
+    let losses = turns
         .iter()
         .flatten()
-        .filter(|turn| turn.is_evicted)
+        .filter(|turn| turn.is_evicted && turn.mismatch().is_none())
         .count();
+    let summary = format!(
+        "{losses} of {total} requests had lost a part of their prompt before they were routed"
+    );
+    report.progress(&summary);
+    report.add(
+        "runs under heavy eviction with more than 5 % of predicted losses",
+        1.0,
+        1,
+        (losses * 20 <= total).then_some(summary).as_slice(),
+    );
+
+    turns.retain(|turn| {
+        !turn
+            .as_ref()
+            .is_ok_and(|turn| turn.mismatch().is_some() && history.confirms(turn))
+    });
     report.progress(&format!(
-        "{evicted} of {} requests had lost a part of their cached prompt",
-        turns.len()
+        "{} requests lost a part of their prompt after a correct prediction",
+        total - turns.len()
     ));
     report.add(
         "exact predictions under heavy eviction",
         0.95,
-        turns.len(),
+        total,
         &mismatches(&turns),
     );
 }

@@ -1,6 +1,8 @@
 //! Three real `llama-server`s with default flags and a real model, behind three gateways that get only their URLs:
 //! `make check-llama-cpp`.
 
+mod router_mode;
+
 use std::process::Command;
 
 use serde_json::{Value, json};

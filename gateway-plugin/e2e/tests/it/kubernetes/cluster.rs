@@ -47,7 +47,7 @@ pub(super) struct Cluster {
     connection: AtomicU64,
     pub(super) is_down: AtomicBool,
     kubeconfig: tempfile::NamedTempFile,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     stopping: Notify,
     server: Mutex<Option<JoinHandle<()>>>,
 }

@@ -1,5 +1,6 @@
 //! A collector of OTLP over HTTP that stores all spans.
 
+use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use flate2::read::GzDecoder;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::Span;
@@ -18,6 +20,7 @@ use prost::Message;
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) span: Span,
+    pub(crate) is_compressed: bool,
     resource: Vec<KeyValue>,
 }
 
@@ -77,7 +80,18 @@ impl Seen {
 
 async fn collect(State(spans): State<Spans>, headers: HeaderMap, body: Bytes) -> StatusCode {
     assert_eq!(headers["content-type"], "application/x-protobuf");
-    let request = ExportTraceServiceRequest::decode(body).expect("a request of the protocol");
+    let mut body = body.to_vec();
+    let is_compressed = headers
+        .get("content-encoding")
+        .is_some_and(|it| it == "gzip");
+    if is_compressed {
+        let compressed = std::mem::take(&mut body);
+        GzDecoder::new(&compressed[..])
+            .read_to_end(&mut body)
+            .expect("gzip");
+    }
+
+    let request = ExportTraceServiceRequest::decode(&body[..]).expect("a request of the protocol");
     for resource_spans in request.resource_spans {
         let resource = resource_spans
             .resource
@@ -89,6 +103,7 @@ async fn collect(State(spans): State<Spans>, headers: HeaderMap, body: Bytes) ->
             .flat_map(|scope| scope.spans);
         let seen = all.map(|span| Seen {
             span,
+            is_compressed,
             resource: resource.clone(),
         });
         spans.lock().extend(seen);

@@ -271,3 +271,57 @@ async fn a_silent_collector_delays_neither_requests_nor_shutdown() {
     process.stop().await;
     assert_within(start.elapsed(), 6);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_standard_environment_variables_configure_the_export() {
+    let collector = Collector::start().await;
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+    let env = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.url()),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
+        ("OTEL_SERVICE_NAME", "edge"),
+        (
+            "OTEL_RESOURCE_ATTRIBUTES",
+            "deployment.environment=test,service.name=other",
+        ),
+    ];
+    let process = Process::with_env(&[&worker], &[], &env).await;
+    assert_eq!(post(&process, "x", false, None).await, 200);
+
+    until("a span arrives", || !collector.spans().is_empty()).await;
+    let seen = &collector.spans()[0];
+    let resource = ["service.name", "deployment.environment"].map(|key| seen.resource(key));
+    assert_eq!(
+        (resource, seen.is_compressed),
+        (["edge", "test"].map(String::from), true)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_environment_can_turn_traces_off_but_cannot_stop_the_gateway() {
+    let collector = Collector::start().await;
+    let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
+
+    for (name, value, warns) in [
+        ("OTEL_SDK_DISABLED", "true", false),
+        ("OTEL_TRACES_EXPORTER", "none", false),
+        ("OTEL_TRACES_SAMPLER", "always_off", false),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", true),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "no URL", true),
+    ] {
+        let env = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.url()),
+            (name, value),
+        ];
+        let process = Process::with_env(&[&worker], &[], &env).await;
+        assert_eq!(post(&process, "x", false, None).await, 200);
+
+        // A gateway sends its remaining spans when it stops.
+        let log = process.stop().await;
+        assert_eq!(
+            (collector.spans().len(), log.contains("no traces are sent")),
+            (0, warns),
+            "{name}: {log}"
+        );
+    }
+}

@@ -45,6 +45,8 @@ async fn the_prefill_worker_is_named_for_the_sidecar_and_has_the_coverage() {
             "x-override-bootstrap-port",
             "x-override-bootstrap-room",
             "x-override-disagg-prefill-dp-rank",
+            "x-override-pd-prefill-received-ts",
+            "x-sgl-supernode-peer",
         ];
         assert_eq!(removed, others);
         envoy.request_body().await;

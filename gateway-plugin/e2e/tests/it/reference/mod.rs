@@ -1,5 +1,6 @@
-//! Generates the reference of settings, commands and scenario keys. `make reference` writes the pages.
+//! Generates the reference of settings, commands, scenario keys and engines. `make reference` writes the pages.
 
+mod engines;
 mod page;
 
 use std::collections::BTreeMap;
