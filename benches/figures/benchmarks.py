@@ -324,7 +324,7 @@ def losses(simulator):
         "All batch slots full, admission control off": compare(CHAT_SCENARIO, "workload.sessions=90/s"),
         "Rollouts, against admission control off": compare("admission/rollout-groups.toml", baseline="no-admission"),
         "External KV store": compare("admission/external-kv-store.toml"),
-        "Impatient clients, default `queue_timeout`": compare(impatient, "limits.queue_timeout=10m"),
+        "Impatient clients, default `queue_timeout`": compare(impatient, "limits.queue_timeout=9m"),
         "Impatient clients, `queue_timeout` of 5 s": compare(impatient, "limits.queue_timeout=5s"),
     }
 

@@ -4,8 +4,9 @@ from dataclasses import dataclass
 from functools import partial
 
 import charts
-from benchmarks import STRICT_HASHING
+from benchmarks import STRICT_HASHING, THROUGHPUT
 from pages import Chart, Figure, duration, percent, table
+from simulator import Run, Simulator
 
 HIT_RATE = "cache_hit_rate"
 MEAN_TTFT = "ttft_mean_s"
@@ -25,6 +26,15 @@ CLAUDE_CODE = Workload(
     "benchmarks/claude-code.toml",
     ("weka_claude_code", "weka_claude_code.tar.zst"),
     {"Light": ["workload.clients=12"], "Busy": [], "Overloaded": ["workload.clients=48"]},
+)
+MEMORY = Workload(
+    "benchmarks/claude-code-memory.toml",
+    CLAUDE_CODE.trace_names,
+    {
+        "GPU memory only": [],
+        "Host memory": ["engine.host_tokens=2_000_000", "engine.host_tokens_per_s=200_000"],
+        "Shared store": ["engine.external_store_tokens=16_000_000", "engine.external_store_tokens_per_s=200_000"],
+    },
 )
 MOONCAKE = Workload(
     "benchmarks/capacity/conversations.toml",
@@ -122,6 +132,28 @@ def claude_code_overload(simulator):
     return Figure(table(["Overloaded", *columns], rows))
 
 
+def memory(simulator: Simulator) -> Figure:
+    methods = {name: METHODS[name] for name in ["**Covey**", "llm-d with an exact index", "Least connections"]}
+    runs_by_memory = {memory: replay(simulator, MEMORY, memory, methods) for memory in MEMORY.loads}
+
+    def describe(run: Run) -> str:
+        return f"{60 * run[THROUGHPUT]:.0f}, {duration(run[MEAN_TTFT])}"
+
+    def gain(memory: str, method: str, base_memory: str) -> str:
+        base = runs_by_memory[base_memory]["Least connections"]
+        return f"{runs_by_memory[memory][method][THROUGHPUT] / base[THROUGHPUT]:.1f}×"
+
+    rows = [
+        ["From memory", *(gain(memory, "Least connections", "GPU memory only") for memory in MEMORY.loads)],
+        ["From Covey's routing", *(gain(memory, "**Covey**", memory) for memory in MEMORY.loads)],
+    ]
+    text = (
+        "The next table splits the gain in throughput. Its first row compares least connections with and without the "
+        "memory, and its second row compares Covey with least connections on the same engines.\n"
+    )
+    return Figure(f"{load_table(runs_by_memory, describe)}\n{text}\n{table(['Gain', *MEMORY.loads], rows)}")
+
+
 def mooncake(simulator):
     runs_by_load = {load: replay(simulator, MOONCAKE, load, METHODS_WITHOUT_SESSIONS) for load in MOONCAKE.loads}
 
@@ -135,5 +167,6 @@ FIGURES = {
     "readme-recorded": readme_recorded,
     "recorded-claude-code": claude_code,
     "recorded-overload": claude_code_overload,
+    "recorded-memory": memory,
     "recorded-mooncake": mooncake,
 }
