@@ -64,7 +64,7 @@ pub struct Lease {
     /// The pause that the scheduler has recorded for this request, until it has been verified.
     reuse: Option<ReuseSample>,
     response: Response,
-    /// The pending prompt, until its removal has been scheduled.
+    /// The pending prompt. It may have expired since its placement.
     pending: Option<PendingId>,
     /// Whether the prompt stays pending for [`AFTER_ABORT`] if the lease is dropped before the worker has computed it.
     pub(crate) stays_pending: bool,
@@ -202,7 +202,7 @@ impl Lease {
         let mut lease = Self::new(dispatcher, request, scheduler, grant);
         if !has_known_model {
             lease.has_known_model = false;
-            lease.end_pending(Duration::ZERO);
+            lease.remove_pending();
         }
         Ok(lease)
     }
@@ -859,8 +859,9 @@ impl Lease {
         if self.is_holder() && self.has_known_model {
             self.verify_pause();
 
+            let is_repeated = std::mem::replace(&mut self.is_placed, true);
             let computed = ComputedPrompt {
-                is_repeated: std::mem::replace(&mut self.is_placed, true),
+                is_repeated,
                 request: Arc::clone(&self.request),
                 worker: Arc::clone(&self.worker),
                 incarnation: self.incarnation.clone(),
@@ -868,7 +869,9 @@ impl Lease {
                 context_tokens: self.worker.context_tokens(),
             };
             computed.publish(&self.dispatcher.link, output);
-            self.end_pending(AFTER_PLACEMENT);
+            if !is_repeated {
+                self.expire_pending(AFTER_PLACEMENT);
+            }
         }
     }
 
@@ -892,22 +895,36 @@ impl Lease {
     /// Records that the worker never gets the request, so that its tenant pays nothing. If Covey has selected the worker,
     /// call this before you drop an unused lease, or similar prompts are drawn to that worker for another 30 s.
     pub fn withdraw(&mut self) {
-        self.end_pending(Duration::ZERO);
+        self.remove_pending();
         self.response = Response::Withdrawn;
     }
 
-    fn end_pending(&mut self, delay: Duration) {
-        let Some(id) = self.pending.take() else {
-            return;
+    fn remove_pending(&mut self) {
+        if let Some(id) = self.pending.take() {
+            let mut pending = self.dispatcher.scorer.pending.lock();
+            pending.remove(self.worker.no(), id);
+        }
+    }
+
+    fn expire_pending(&self, delay: Duration) {
+        if let Some(id) = self.pending {
+            let deadline = self.dispatcher.clock.now() + delay;
+            let mut pending = self.dispatcher.scorer.pending.lock();
+            pending.end_at(self.worker.no(), id, deadline);
+        }
+    }
+
+    /// Returns whether the worker's KV events are trusted, and already show the whole prompt.
+    fn is_confirmed_by_events(&self) -> bool {
+        let is_trusted = self.decision.prediction.events_overrule;
+        let Some(key) = self.request.prompt.engine_key().filter(|_| is_trusted) else {
+            return false;
         };
 
-        let worker = self.worker.no();
-        let mut pending = self.dispatcher.scorer.pending.lock();
-        if delay.is_zero() {
-            pending.remove(worker, id);
-        } else {
-            pending.end_at(worker, id, self.dispatcher.clock.now() + delay);
-        }
+        let index = self.dispatcher.link.index_snapshot();
+        let settings = self.pool.reuse_settings();
+        let lookup = index.reuse(key.keyspace(), key.chain(), key.length().units(), settings);
+        lookup.for_worker(self.worker.no()).is_whole
     }
 
     /// Returns whether the worker has certainly computed the prompt of a request that has ended.
@@ -934,12 +951,16 @@ impl Lease {
             self.start_check(usage, self.dispatcher.clock.now());
         }
 
-        let may_return = end == End::Aborted && self.stays_pending && !self.is_spare();
-        self.end_pending(if may_return {
-            AFTER_ABORT
+        if self.is_placed {
+            // The engine can evict the prompt from now on. While it is pending, that would look like a lag of its events.
+            if self.pending.is_some() && self.is_confirmed_by_events() {
+                self.remove_pending();
+            }
+        } else if end == End::Aborted && self.stays_pending && !self.is_spare() {
+            self.expire_pending(AFTER_ABORT);
         } else {
-            Duration::ZERO
-        });
+            self.remove_pending();
+        }
     }
 
     /// Updates the pool's service time with a complete response.

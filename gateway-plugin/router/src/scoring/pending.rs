@@ -24,7 +24,7 @@ use crate::index::{IndexSnapshot, Overlap};
 use crate::workers::{Worker, WorkerNo};
 
 /// How long a prompt stays pending after its placement. Peers receive the placement within milliseconds, but KV events
-/// can take longer.
+/// can take longer. If they have arrived by the end of the request, the prompt stops being pending then.
 pub(crate) const AFTER_PLACEMENT: Duration = Duration::from_secs(1);
 /// How long a prompt stays pending after its request is cancelled. The engine may have cached it, and a retry is
 /// likely.

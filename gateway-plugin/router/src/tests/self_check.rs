@@ -137,6 +137,16 @@ impl Fleet {
 
     /// Serves a chat. The engine reports `extra` cached tokens that its events do not contain.
     fn serve_with(&mut self, messages: &[Value], extra: u64) -> Served {
+        let (lease, served, events) = self.compute(messages, extra);
+        lease.finish(End::Completed);
+        // The events arrive after the response.
+        self.publish(index_of(&served.decision), &events);
+        self.rig.wait_ms(PAUSE_MS);
+        served
+    }
+
+    /// Like [`Self::serve_with`], but leaves it to the caller to finish the request and to publish the events.
+    fn compute(&mut self, messages: &[Value], extra: u64) -> (Lease, Served, Value) {
         let mut lease = self
             .rig
             .router
@@ -163,19 +173,13 @@ impl Fleet {
         let response = json!({"choices": [{"message": {"content": "ok"}, "finish_reason": "stop"}], "usage": usage});
         lease.responded(200);
         lease.read(response.to_string().as_bytes(), true);
-        lease.finish(End::Completed);
-        // The events arrive after the response.
         self.engines[nth].blocks.extend(&hashes);
         let (parent, tokens) = (
             hashes[..old].last(),
             &ids[old * BLOCK..hashes.len() * BLOCK],
         );
-        self.publish(
-            nth,
-            &json!([["BlockStored", hashes[old..], parent, tokens, BLOCK]]),
-        );
-        self.rig.wait_ms(PAUSE_MS);
-        Served { decision, cached }
+        let events = json!([["BlockStored", hashes[old..], parent, tokens, BLOCK]]);
+        (lease, Served { decision, cached }, events)
     }
 
     fn serve(&mut self, messages: &[Value]) -> Served {
@@ -252,6 +256,28 @@ fn conversation(nth: usize, turns: usize) -> Vec<Value> {
         [question, json!({"role": "assistant", "content": "ok"})]
     };
     (0..turns).flat_map(turn).take(2 * turns - 1).collect()
+}
+
+/// Hazard: a small, busy cache evicts a prompt while it is still pending.
+#[test]
+fn a_prompt_stays_pending_after_its_request_only_if_its_events_are_late() {
+    let mut fleet = Fleet::new(Some(TEMPLATE));
+    fleet.serve(&conversation(0, 1));
+    assert_eq!(fleet.state(), CheckState::Passed);
+    let predicted = |fleet: &Fleet, nth: usize| {
+        let follow_up = fleet.request(&conversation(nth, 2));
+        fleet.rig.decide(&follow_up).prediction.claimed_tokens
+    };
+
+    let (lease, served, events) = fleet.compute(&conversation(1, 1), 0);
+    fleet.publish(index_of(&served.decision), &events);
+    lease.finish(End::Completed);
+    fleet.evict_all(index_of(&served.decision));
+    assert_eq!(predicted(&fleet, 1), 0);
+
+    let (lease, ..) = fleet.compute(&conversation(2, 1), 0);
+    lease.finish(End::Completed);
+    assert!(predicted(&fleet, 2) > 400);
 }
 
 #[test]
