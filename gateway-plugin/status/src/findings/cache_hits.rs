@@ -24,6 +24,8 @@ const DIFFERENCE_MIN: f64 = 0.2;
 const CONFIRMED_FRACTION_MIN: f64 = 0.25;
 /// An engine's counters describe the gateways' requests only if both saw the same prompt tokens, up to this factor.
 const VOLUME_FACTOR_MAX: f64 = 1.5;
+/// If running requests occupy this much of a KV cache, it has no room for conversations between their turns.
+const FULL_CACHE_PERCENT: u32 = 90;
 
 /// The remedy for misses that a lack of cache memory cannot explain.
 pub(super) const UNEXPECTED_MISSES_REMEDY: &str = "Predicted hits keep missing although the caches have room. Look for a chat template or a proxy that inserts changing text such as the time, and for data-parallel ranks without `data_parallel`. Also check that prefix caching is on, and that the cache size in `covey workers list` is real.";
@@ -50,7 +52,7 @@ struct Comparison {
     /// The prompt tokens of the requests whose responses had `cached_tokens`.
     reported_tokens: u64,
     predicted_tokens: u64,
-    /// The `predicted_tokens` at workers whose requests in flight exceeded their cache.
+    /// The `predicted_tokens` at workers whose requests in flight exceeded their cache, or fill it now.
     crowded_tokens: u64,
     /// The most hits that rounding to whole blocks can cost. Hybrid models have blocks of hundreds of tokens.
     rounding_tokens: u64,
@@ -177,6 +179,11 @@ model_phrase(pool), total.describe())
                 hits.crowded_tokens += counts.crowded_tokens;
             }
         }
+        // The counts above cover finished requests, so they show a full cache later than the engine's counters do.
+        if worker.kv_usage_percent >= Some(FULL_CACHE_PERCENT) {
+            hits.crowded_tokens = hits.predicted_tokens;
+        }
+
         let block_tokens = worker.engine.block_tokens.unwrap_or(0);
         hits.rounding_tokens = hits.requests.saturating_mul(block_tokens.into());
 

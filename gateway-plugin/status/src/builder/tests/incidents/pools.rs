@@ -176,7 +176,11 @@ fn predicted_evictions_are_no_alarm_if_the_engines_find_the_tokens() {
 
 #[test]
 fn lost_hits_are_blamed_on_cache_memory_only_if_the_requests_in_flight_do_not_fit() {
-    for (crowded_tokens, cause) in [(0, "chat template"), (770, "do not fit")] {
+    for (crowded_tokens, kv_usage_percent, cause) in [
+        (0, 60, "chat template"),
+        (770, 60, "do not fit"),
+        (0, 98, "do not fit"),
+    ] {
         let counts = Counts {
             requests: 1,
             good: 1,
@@ -187,6 +191,8 @@ fn lost_hits_are_blamed_on_cache_memory_only_if_the_requests_in_flight_do_not_fi
         };
 
         let mut rig = Rig::running();
+        let view = rig.workers.get_mut(&worker("w0")).expect("a worker");
+        view.kv_usage_percent = Some(kv_usage_percent);
         for _ in 0..50 {
             rig.results[1].add(Subject::Worker("w0".into()), &counts);
             engine(&mut rig)
@@ -198,6 +204,6 @@ fn lost_hits_are_blamed_on_cache_memory_only_if_the_requests_in_flight_do_not_fi
 
         let action = &rig.run(0).incidents[0].action;
         assert!(action.contains(cause), "{action}");
-        assert_eq!(action.contains("Add workers"), crowded_tokens > 0);
+        assert_eq!(action.contains("Add workers"), cause == "do not fit");
     }
 }
