@@ -1,5 +1,6 @@
 //! Real Ollama servers with default settings and a real model: `make check-ollama`.
 
+use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use serde_json::Value;
@@ -20,7 +21,8 @@ impl Ollama {
         let mut command = Self::command(&url, "serve");
         command
             .env("HOME", dir.path())
-            .env("OMP_WAIT_POLICY", "passive");
+            .env("OMP_WAIT_POLICY", "passive")
+            .process_group(0);
 
         let mut server = Child::start("ollama", command, dir).unwrap();
         server

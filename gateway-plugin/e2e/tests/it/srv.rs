@@ -140,7 +140,7 @@ async fn a_target_that_fails_keeps_its_address_and_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_gets_requests_only_while_the_preferred_target_is_down() {
+async fn a_backup_gets_requests_only_while_the_preferred_target_is_down_or_drained() {
     let (preferred, backup) = (
         FakeWorker::serving(MODEL).await,
         FakeWorker::serving(MODEL).await,
@@ -180,7 +180,16 @@ async fn a_backup_gets_requests_only_while_the_preferred_target_is_down() {
     until_backup_is_used(true).await;
     assert_eq!(backup_requests().await, 10);
 
-    let _preferred = FakeWorker::start_at(address, |_| vec![chat_json("hi")]).await;
+    let preferred = FakeWorker::start_at(address, |_| vec![chat_json("hi")]).await;
     until_backup_is_used(false).await;
     assert_eq!(backup_requests().await, 0);
+
+    let id = covey::WorkerSpec::parse(&preferred.url()).unwrap().id;
+    let drain = ["workers", "drain", id.name(), "--admin", &gateway.admin];
+    until("the drain is accepted", || {
+        output_of(&mut covey(&drain)).0 == Some(0)
+    })
+    .await;
+    until_backup_is_used(true).await;
+    assert_eq!(backup_requests().await, 10);
 }

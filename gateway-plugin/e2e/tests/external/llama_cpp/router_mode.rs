@@ -1,5 +1,6 @@
 //! Real `llama-server`s in router mode, each with the models `a` and `b` in its folder.
 
+use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use serde_json::json;
@@ -20,7 +21,8 @@ async fn router(flags: &[&str]) -> (Child, String) {
     command.args(["--metrics", "--port", &address.port().to_string()]);
     command
         .env("OMP_WAIT_POLICY", "passive")
-        .env("LLAMA_CACHE", dir.path());
+        .env("LLAMA_CACHE", dir.path())
+        .process_group(0);
     let mut child = Child::start("router", command, dir).unwrap();
     child.wait_for_ok(&format!("{url}/health")).await.unwrap();
     (child, url)
