@@ -19,6 +19,8 @@ const UNLISTED_MAX: usize = 4_096;
 /// This many unplanned restarts within [`CRASH_LOOP_MS`] are a crash loop.
 const CRASH_LOOP_RESTARTS: usize = 3;
 const CRASH_LOOP_MS: u64 = 1_200_000;
+/// If running requests occupy this much of a KV cache, it has no room for conversations between their turns.
+const FULL_CACHE_PERCENT: u32 = 90;
 
 /// What is known about each worker's past, by worker ID. Times are on the assessor's monotonic clock.
 #[derive(Debug, Default)]
@@ -45,7 +47,15 @@ struct Engine {
     /// When the worker was last seen in planned maintenance.
     maintained_ms: Option<u64>,
     /// The increase of the cache counters in each step of the last minute.
-    cache_steps: VecDeque<(u64, CacheCounters)>,
+    cache_steps: VecDeque<CacheStep>,
+}
+
+#[derive(Debug)]
+struct CacheStep {
+    start_ms: u64,
+    increase: CacheCounters,
+    /// The part of `increase` that was counted while running requests filled the cache.
+    while_full: CacheCounters,
 }
 
 /// A worker that keeps restarting.
@@ -143,13 +153,26 @@ impl EngineHistory {
 
     /// Returns how much a worker's cache counters have grown in the last `period_ms`, which is at most a minute.
     pub(crate) fn cache_counters(&self, id: &str, period_ms: u64) -> CacheCounters {
-        let steps = self
-            .engines
-            .get(id)
-            .into_iter()
+        self.sum_cache_steps(id, period_ms, |step| step.increase)
+    }
+
+    /// Returns the part of [`Self::cache_counters`] that was counted while running requests filled the cache.
+    pub(crate) fn full_cache_counters(&self, id: &str, period_ms: u64) -> CacheCounters {
+        self.sum_cache_steps(id, period_ms, |step| step.while_full)
+    }
+
+    fn sum_cache_steps(
+        &self,
+        id: &str,
+        period_ms: u64,
+        part: impl Fn(&CacheStep) -> CacheCounters,
+    ) -> CacheCounters {
+        let engine = self.engines.get(id).into_iter();
+        engine
             .flat_map(|engine| &engine.cache_steps)
-            .filter(|(at_ms, _)| self.now_ms - at_ms < period_ms);
-        steps.fold(CacheCounters::default(), |sum, (_, step)| sum.plus(*step))
+            .filter(|step| self.now_ms - step.start_ms < period_ms)
+            .map(part)
+            .fold(CacheCounters::default(), CacheCounters::plus)
     }
 
     /// Returns the workers that keep restarting. A crash loop ends when three restarts in a row have failed to occur.
@@ -178,7 +201,7 @@ impl Engine {
         self.restarts_ms
             .retain(|at_ms| now_ms - at_ms < RESTARTS_MS);
         self.cache_steps
-            .retain(|(at_ms, _)| now_ms - at_ms < MINUTE_MS);
+            .retain(|step| now_ms - step.start_ms < MINUTE_MS);
 
         self.crashes_ms.retain(|at_ms| now_ms - at_ms < RESTARTS_MS);
         self.observe_maintenance(worker, now_ms);
@@ -208,7 +231,16 @@ impl Engine {
             .cache
             .and_then(|cache| cache.since(self.reading.cache?))
         {
-            self.add_cache_step(increase, now_ms - now_ms % STEP_MS);
+            let is_full = worker.kv_usage_percent >= Some(FULL_CACHE_PERCENT);
+            self.add_cache_step(CacheStep {
+                start_ms: now_ms - now_ms % STEP_MS,
+                increase,
+                while_full: if is_full {
+                    increase
+                } else {
+                    CacheCounters::default()
+                },
+            });
         }
 
         self.reading.clone_from(reading);
@@ -229,10 +261,13 @@ impl Engine {
         }
     }
 
-    fn add_cache_step(&mut self, increase: CacheCounters, step_ms: u64) {
+    fn add_cache_step(&mut self, step: CacheStep) {
         match self.cache_steps.back_mut() {
-            Some((last_ms, sum)) if *last_ms == step_ms => *sum = sum.plus(increase),
-            _ => self.cache_steps.push_back((step_ms, increase)),
+            Some(last) if last.start_ms == step.start_ms => {
+                last.increase = last.increase.plus(step.increase);
+                last.while_full = last.while_full.plus(step.while_full);
+            }
+            _ => self.cache_steps.push_back(step),
         }
     }
 }

@@ -24,8 +24,6 @@ const DIFFERENCE_MIN: f64 = 0.2;
 const CONFIRMED_FRACTION_MIN: f64 = 0.25;
 /// An engine's counters describe the gateways' requests only if both saw the same prompt tokens, up to this factor.
 const VOLUME_FACTOR_MAX: f64 = 1.5;
-/// If running requests occupy this much of a KV cache, it has no room for conversations between their turns.
-const FULL_CACHE_PERCENT: u32 = 90;
 
 /// The remedy for misses that a lack of cache memory cannot explain.
 pub(super) const UNEXPECTED_MISSES_REMEDY: &str = "Predicted hits keep missing although the caches have room. Look for a chat template or a proxy that inserts changing text such as the time, and for data-parallel ranks without `data_parallel`. Also check that prefix caching is on, and that the cache size in `covey workers list` is real.";
@@ -52,11 +50,13 @@ struct Comparison {
     /// The prompt tokens of the requests whose responses had `cached_tokens`.
     reported_tokens: u64,
     predicted_tokens: u64,
-    /// The `predicted_tokens` at workers whose requests in flight exceeded their cache, or fill it now.
+    /// The `predicted_tokens` at workers whose requests in flight exceeded their cache.
     crowded_tokens: u64,
     /// The most hits that rounding to whole blocks can cost. Hybrid models have blocks of hundreds of tokens.
     rounding_tokens: u64,
     measured: CacheCounters,
+    /// The part of `measured` that was counted while running requests filled the cache.
+    measured_while_full: CacheCounters,
 }
 
 impl CacheHistory {
@@ -167,6 +167,7 @@ model_phrase(pool), total.describe())
         let window = self.results.workers.get(worker.id.as_str())?;
         let mut hits = Comparison {
             measured: self.engines.cache_counters(&worker.id, period_ms),
+            measured_while_full: self.engines.full_cache_counters(&worker.id, period_ms),
             ..Comparison::default()
         };
 
@@ -179,11 +180,6 @@ model_phrase(pool), total.describe())
                 hits.crowded_tokens += counts.crowded_tokens;
             }
         }
-        // The counts above cover finished requests, so they show a full cache later than the engine's counters do.
-        if worker.kv_usage_percent >= Some(FULL_CACHE_PERCENT) {
-            hits.crowded_tokens = hits.predicted_tokens;
-        }
-
         let block_tokens = worker.engine.block_tokens.unwrap_or(0);
         hits.rounding_tokens = hits.requests.saturating_mul(block_tokens.into());
 
@@ -204,6 +200,7 @@ impl Comparison {
             crowded_tokens: sum.crowded_tokens.saturating_add(hits.crowded_tokens),
             rounding_tokens: sum.rounding_tokens.saturating_add(hits.rounding_tokens),
             measured: sum.measured.plus(hits.measured),
+            measured_while_full: sum.measured_while_full.plus(hits.measured_while_full),
         })
     }
 
@@ -222,10 +219,11 @@ impl Comparison {
         Some(measured < CONFIRMED_FRACTION_MIN * expected && expected - measured >= DIFFERENCE_MIN)
     }
 
-    /// Returns whether many predicted hits were at full caches, which can evict a prompt while its request waits. The
-    /// threshold is low, because the engines count such misses long before their requests finish.
+    /// Returns whether many prompts went to full caches, which can evict a prompt while its request waits. The gateways
+    /// count a request only when it finishes, so the engines show the onset sooner.
     const fn is_crowded(&self) -> bool {
         self.crowded_tokens > self.predicted_tokens / 4
+            || self.measured_while_full.queried_tokens > self.measured.queried_tokens / 2
     }
 
     fn has_surplus(&self) -> Option<bool> {

@@ -176,10 +176,12 @@ fn predicted_evictions_are_no_alarm_if_the_engines_find_the_tokens() {
 
 #[test]
 fn lost_hits_are_blamed_on_cache_memory_only_if_the_requests_in_flight_do_not_fit() {
-    for (crowded_tokens, kv_usage_percent, cause) in [
-        (0, 60, "chat template"),
-        (770, 60, "do not fit"),
-        (0, 98, "do not fit"),
+    // The engine reports a full cache only in the last `full_seconds`.
+    for (crowded_tokens, full_seconds, cause) in [
+        (0, 0, "chat template"),
+        (0, 5, "chat template"),
+        (770, 0, "do not fit"),
+        (0, 40, "do not fit"),
     ] {
         let counts = Counts {
             requests: 1,
@@ -191,9 +193,9 @@ fn lost_hits_are_blamed_on_cache_memory_only_if_the_requests_in_flight_do_not_fi
         };
 
         let mut rig = Rig::running();
-        let view = rig.workers.get_mut(&worker("w0")).expect("a worker");
-        view.kv_usage_percent = Some(kv_usage_percent);
-        for _ in 0..50 {
+        for seconds_left in (0..50).rev() {
+            let view = rig.workers.get_mut(&worker("w0")).expect("a worker");
+            view.kv_usage_percent = Some(if seconds_left < full_seconds { 98 } else { 60 });
             rig.results[1].add(Subject::Worker("w0".into()), &counts);
             engine(&mut rig)
                 .cache
