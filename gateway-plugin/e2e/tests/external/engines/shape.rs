@@ -82,7 +82,7 @@ impl Conversation {
             | Shape::FirstImage
             | Shape::Retrieval => ("/v1/chat/completions", self.chat(turn)),
             Shape::SystemBlocks | Shape::MessagesWithTools => ("/v1/messages", self.messages(turn)),
-            Shape::Responses => ("/v1/responses", self.responses(turn)),
+            Shape::Responses => ("/v1/responses", self.responses(kind, turn)),
             Shape::Completions => {
                 let body = json!({"model": MODEL, "prompt": self.prompt(turn), "max_tokens": OUTPUT_TOKENS});
                 ("/v1/completions", body)
@@ -194,7 +194,7 @@ impl Conversation {
         body
     }
 
-    fn responses(self, last: usize) -> Value {
+    fn responses(self, kind: Kind, last: usize) -> Value {
         let item = |role: &str, text: String| json!({"type": "message", "role": role, "content": [part("input_text", text)]});
         let mut input = vec![
             item("developer", self.text("more", 0, 20)),
@@ -213,9 +213,14 @@ impl Conversation {
             tool
         };
         let namespace = json!({"type": "namespace", "name": "agents", "description": "Agents.", "tools": [function("spawn")]});
+        let mut tools = vec![function("read"), namespace];
+        // SGLang 1.0.2 rejects this tool unless it has a search provider.
+        if kind == Kind::Vllm {
+            tools.push(json!({"type": "web_search"}));
+        }
         json!({
             "model": MODEL, "instructions": self.text("rules", 0, 20), "input": input,
-            "tools": [function("read"), namespace, {"type": "web_search"}], "tool_choice": "auto",
+            "tools": tools, "tool_choice": "auto",
             "store": false, "max_output_tokens": 16,
         })
     }
