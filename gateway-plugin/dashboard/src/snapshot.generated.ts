@@ -231,6 +231,7 @@ export type RepairView = {
 
 export type ResultsView = {
   requests_per_s: number,
+  is_rate_unknown?: boolean,
   outcomes_per_s: { [key in string]: number },
   top_error: string | null,
   failed_ratio: number | null,

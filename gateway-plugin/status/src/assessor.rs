@@ -102,6 +102,8 @@ pub(super) struct Assessor {
     pub(super) surges: Surges,
     pub(super) mesh: StableVerdict<Verdict>,
     pub(super) serving: StableVerdict<Serving>,
+    /// The kinds of the problems that their root cause has hidden in the latest update.
+    pub(super) hidden_symptoms: Vec<IncidentKind>,
     tracker: Tracker,
     /// When each model last had no usable worker. The empty name stands for all models.
     without_workers_ms: BTreeMap<String, u64>,
@@ -159,7 +161,8 @@ impl Assessor {
         // A root cause hides its symptoms only once it is an incident itself. Otherwise, the list would briefly be
         // empty.
         let causes: Vec<Finding> = self.active_incidents().cloned().collect();
-        self.tracker
+        self.hidden_symptoms = self
+            .tracker
             .remove(|finding| causes.iter().any(|cause| cause.explains(finding)));
 
         let (verdict, reason) = self.mesh_verdict(evidence, out_of_sync);

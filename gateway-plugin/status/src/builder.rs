@@ -168,7 +168,9 @@ impl SnapshotBuilder {
             snapshot.zones = zones;
         }
         if let Some(previous) = &self.previous {
-            snapshot.events.extend(events::between(previous, &snapshot));
+            let hidden = &self.assessor.hidden_symptoms;
+            let events = events::between(previous, &snapshot, hidden);
+            snapshot.events.extend(events);
         }
         self.previous = Some(clone_without_coverage(&mut snapshot));
         snapshot

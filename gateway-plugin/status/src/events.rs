@@ -14,8 +14,8 @@ use self::Level::{Bad, Info, Warn};
 use crate::reports::Reporter;
 use crate::text::{list, plural, sync_state};
 use crate::{
-    EventView, FeedView, GatewayView, ListedWorker, MeshSnapshot, RepairView, Serving, Severity,
-    Verdict, WorkerView,
+    EventView, FeedView, GatewayView, IncidentKind, ListedWorker, MeshSnapshot, RepairView,
+    Serving, Severity, Verdict, WorkerView,
 };
 
 /// The kind of problem by which a gateway reports lost coverage. It is no incident, because it needs no action.
@@ -25,8 +25,13 @@ const FEED_EVENTS_MAX: usize = 8;
 /// Maximum number of link events per snapshot. Splitting 64 gateways in half changes 2,048 links.
 const LINK_EVENTS_MAX: usize = 32;
 
-/// Returns the events that describe what changed between two snapshots.
-pub(super) fn between(old: &MeshSnapshot, new: &MeshSnapshot) -> Vec<EventView> {
+/// Returns the events that describe what changed between two snapshots. Incidents of the `hidden` kinds have not ended,
+/// although `new` lacks them, because it lists their root cause instead.
+pub(super) fn between(
+    old: &MeshSnapshot,
+    new: &MeshSnapshot,
+    hidden: &[IncidentKind],
+) -> Vec<EventView> {
     let mut diff = Diff {
         old,
         new,
@@ -46,7 +51,7 @@ pub(super) fn between(old: &MeshSnapshot, new: &MeshSnapshot) -> Vec<EventView> 
     }
 
     diff.compare_faults();
-    diff.compare_incidents();
+    diff.compare_incidents(hidden);
     diff.compare_verdicts();
     diff.events
 }
@@ -358,7 +363,7 @@ impl<'a> Diff<'a> {
 
     /// Adds events for incidents that started or ended. Incidents are matched by kind, because their texts contain
     /// numbers that keep changing.
-    fn compare_incidents(&mut self) {
+    fn compare_incidents(&mut self, hidden: &[IncidentKind]) {
         for new in &self.new.incidents {
             if self.old.incidents.iter().all(|old| old.kind != new.kind) {
                 let level = match new.severity {
@@ -371,7 +376,8 @@ impl<'a> Diff<'a> {
         }
 
         for old in &self.old.incidents {
-            if self.new.incidents.iter().all(|new| new.kind != old.kind) {
+            let is_hidden = hidden.iter().any(|kind| kind.name() == old.kind);
+            if !is_hidden && self.new.incidents.iter().all(|new| new.kind != old.kind) {
                 self.add(None, "incident", Info, format!("ended: {}", old.summary));
             }
         }

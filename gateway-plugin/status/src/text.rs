@@ -78,3 +78,10 @@ pub fn escape(text: &str) -> String {
     }
     escaped
 }
+
+/// Formats a Unix time in milliseconds, as in `2027-01-09T15:04:05Z`.
+#[must_use]
+pub fn utc_time(unix_ms: u64) -> String {
+    let time = jiff::Timestamp::from_second((unix_ms / 1_000).cast_signed());
+    time.map_or_else(|_| "an invalid time".to_owned(), |time| time.to_string())
+}

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::findings::Finding;
 use super::hysteresis::Hysteresis;
+use super::incident_kind::IncidentKind;
 
 /// Tracks pending and active incidents. All times must come from a monotonic clock.
 #[derive(Debug, Default)]
@@ -47,10 +48,12 @@ impl Tracker {
         });
     }
 
-    /// Immediately drops the problems that match `is_symptom`.
-    pub(super) fn remove(&mut self, is_symptom: impl Fn(&Finding) -> bool) {
+    /// Immediately drops the problems that match `is_symptom`, and returns their kinds.
+    pub(super) fn remove(&mut self, is_symptom: impl Fn(&Finding) -> bool) -> Vec<IncidentKind> {
         self.problems
-            .retain(|_, tracked| !is_symptom(&tracked.finding));
+            .extract_if(.., |_, tracked| is_symptom(&tracked.finding))
+            .map(|(_, tracked)| tracked.finding.kind)
+            .collect()
     }
 
     /// Returns the active incidents with their durations in milliseconds, worst first.

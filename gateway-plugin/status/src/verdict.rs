@@ -14,8 +14,6 @@ use crate::hysteresis::Hysteresis;
 pub const SILENT_MS_MAX: u64 = 3_000;
 /// How long a transitional state must last before it is shown. Gateways reconnect within this time after a partition.
 const TRANSITION_MS: u64 = 8_000;
-/// How long partial failures must last before they are shown. A total outage is recognized within this time.
-const FAILING_MS: u64 = 3_000;
 
 /// Whether the replicas have converged. Ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -117,7 +115,6 @@ impl Delayed for Serving {
             (Self::Outage, Self::Failing | Self::Waiting) | (Self::Served, Self::Waiting) => {
                 TRANSITION_MS
             }
-            (Self::Served, Self::Failing) => FAILING_MS,
             _ => 0,
         }
     }
@@ -185,12 +182,11 @@ mod tests {
         let outage = [
             (Served, 1),
             (Waiting, 1),
-            (Failing, 1),
             (Outage, 20),
             (Failing, 3),
             (Served, 1),
         ];
         assert_eq!(shown(&outage), [Served, Outage, Served]);
-        assert_eq!(shown(&[(Served, 1), (Failing, 5)]), [Served, Failing]);
+        assert_eq!(shown(&[(Served, 1), (Failing, 1)]), [Served, Failing]);
     }
 }

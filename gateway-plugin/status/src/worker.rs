@@ -122,13 +122,14 @@ impl WorkerView {
         }
     }
 
-    /// Returns whether the worker's ID, address, zone or state contains `text`, ignoring case.
+    /// Returns whether the worker's ID, address, model, zone or state contains `text`, ignoring case.
     pub(crate) fn matches(&self, text: &str) -> bool {
         let text = text.trim().to_lowercase();
         let state = self.state.map(WorkerState::name);
         let mut fields = [
             Some(self.id.as_str()),
             self.url.as_deref(),
+            self.pool.as_deref(),
             self.zone.as_deref(),
             state,
         ]

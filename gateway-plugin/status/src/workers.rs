@@ -92,8 +92,8 @@ pub struct WorkerIndex {
 }
 
 impl WorkerIndex {
-    /// Finds the workers whose ID, address, zone or state contains `text`, ignoring case. `gateways` must come from the
-    /// corresponding snapshot.
+    /// Finds the workers whose ID, address, model, zone or state contains `text`, ignoring case. The state of a slow
+    /// worker includes "slower". `gateways` must come from the corresponding snapshot.
     #[must_use]
     pub fn search(
         &self,
@@ -102,7 +102,12 @@ impl WorkerIndex {
         order: Option<WorkerOrder>,
     ) -> FoundWorkers {
         let mut candidates = candidates(&self.view, gateways, &self.local, self.silent_ms);
-        candidates.retain(|candidate| candidate.row.view.matches(text));
+        let finds_slow = "slower".contains(&text.trim().to_lowercase());
+        candidates.retain(|Candidate { row, .. }| {
+            let stats = self.results.0.get(&row.view.id);
+            let is_slow = stats.is_some_and(|stats| stats.slowdown.is_some());
+            row.view.matches(text) || (finds_slow && is_slow)
+        });
 
         FoundWorkers {
             gateways: gateways.iter().map(|row| row.name.clone()).collect(),

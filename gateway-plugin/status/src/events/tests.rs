@@ -28,7 +28,7 @@ fn snapshot(feeds: &[Option<FeedView>]) -> MeshSnapshot {
 }
 
 fn events(was: Option<FeedView>, is: Option<FeedView>) -> Vec<(Option<String>, String, String)> {
-    let all = between(&snapshot(&[was]), &snapshot(&[is]));
+    let all = between(&snapshot(&[was]), &snapshot(&[is]), &[]);
     all.into_iter()
         .map(|event| (event.gateway, event.level, event.text))
         .collect()
@@ -74,7 +74,7 @@ fn changes_of_state_and_publisher_of_a_feed_are_events() {
 #[test]
 fn many_changes_at_once_are_bounded() {
     let all = |state| snapshot(&vec![feed(&["a"], state); 60]);
-    let events = between(&all(FeedHealth::Exact), &all(FeedHealth::Stale));
+    let events = between(&all(FeedHealth::Exact), &all(FeedHealth::Stale), &[]);
     assert_eq!(events.len(), FEED_EVENTS_MAX + 1);
     assert!(events.iter().all(|event| event.kind == "feed"));
     assert_eq!(events[FEED_EVENTS_MAX].text, "52 more feed changes");
@@ -98,6 +98,6 @@ fn a_repair_session_is_an_event_only_if_it_changes_the_replica() {
         }
     };
     let before = with(Phase::Clean, 0);
-    assert_eq!(between(&before, &with(Phase::Dirty, 0)), []);
-    assert_eq!(between(&before, &with(Phase::Clean, 7)).len(), 1);
+    assert_eq!(between(&before, &with(Phase::Dirty, 0), &[]), []);
+    assert_eq!(between(&before, &with(Phase::Clean, 7), &[]).len(), 1);
 }

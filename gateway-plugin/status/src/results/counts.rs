@@ -297,6 +297,11 @@ impl Counts {
         self.queue_us + self.prefill_us + self.decode_us
     }
 
+    /// Returns all output tokens, including the first one of each stream, which `output_tokens` leaves out.
+    pub(crate) fn generated_tokens(&self) -> u64 {
+        self.output_tokens + self.ttft.count().saturating_sub(self.abandoned)
+    }
+
     /// Returns the mean time per output token, or `None` if there was no output.
     pub(crate) fn tpot_ms(&self) -> Option<f64> {
         ratio(self.decode_us, self.output_tokens).map(|us| us / 1e3)

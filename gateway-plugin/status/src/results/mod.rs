@@ -26,6 +26,8 @@ pub(crate) const RATE_MS: u64 = 10_000;
 pub(crate) const MINUTE_MS: u64 = 60_000;
 /// The bucket width for tenants and workers. There can be thousands of them, so their windows slide in coarse steps.
 pub(crate) const STEP_MS: u64 = 10_000;
+/// Rates are unknown until requests have been counted for this long, because counts arrive in batches.
+const COUNTED_MS_MIN: u64 = 5_000;
 /// The time that one batch covers.
 const BATCH_MS: u64 = 1_000;
 /// Maximum number of pools that are tracked separately.
@@ -98,7 +100,7 @@ pub(crate) struct Results {
     /// The gateways whose batches in the latest update reported a reload.
     pub(crate) reloaded: Vec<String>,
     gateways: BTreeMap<String, LastBatch>,
-    /// When the first report arrived.
+    /// When counting began.
     started_ms: Option<u64>,
 }
 
@@ -122,7 +124,9 @@ impl Results {
         self.has_zones = reporters.iter().any(|reporter| reporter.zone.is_some());
 
         for reporter in reporters {
-            self.started_ms.get_or_insert(now_ms);
+            self.record_start(reporter);
+        }
+        for reporter in reporters {
             self.read_report(reporter);
         }
 
@@ -138,6 +142,22 @@ impl Results {
         self.worker_origins
             .retain(|_, window| window.expire(now_ms));
         self.worker_lists.expire(now_ms);
+    }
+
+    /// Begins counting with the first report. A gateway that has just started learns of its peers' traffic only when they
+    /// report too, so the time before that must not count as time without requests.
+    fn record_start(&mut self, reporter: &Reporter<'_>) {
+        let started_ms = self.started_ms.get_or_insert(self.now_ms);
+        let is_new_and_busy =
+            !self.gateways.contains_key(reporter.name) && !reporter.stats.batches.is_empty();
+        if is_new_and_busy && self.pools.is_empty() && self.now_ms - *started_ms < RATE_MS {
+            *started_ms = self.now_ms;
+        }
+    }
+
+    fn is_rate_unknown(&self) -> bool {
+        self.started_ms
+            .is_none_or(|started_ms| self.now_ms - started_ms < COUNTED_MS_MIN)
     }
 
     /// Adds the batches in a gateway's report that have not been counted yet.
@@ -299,10 +319,21 @@ impl Results {
 
     /// Returns the results for one pool, or for all requests if `pool` is `None`.
     pub(crate) fn pool_view(&self, pool: Option<&str>) -> ResultsView {
-        let short = ResultsView::new(&self.sum(pool, RATE_MS), self.observed_seconds(RATE_MS));
-        let long = ResultsView::new(&self.sum(pool, MINUTE_MS), self.observed_seconds(MINUTE_MS));
+        let recent = self.sum(pool, RATE_MS);
+        let short = ResultsView::new(&recent, self.observed_seconds(RATE_MS));
+        let mut long =
+            ResultsView::new(&self.sum(pool, MINUTE_MS), self.observed_seconds(MINUTE_MS));
+
+        // In an outage, these would describe the time before it, and would even improve as slow requests leave the window.
+        if recent.broken > 0 && recent.completed() + recent.ttft.count() == 0 {
+            long.ttft_p50_ms = None;
+            long.ttft_p99_ms = None;
+            long.tpot_ms = None;
+        }
+
         ResultsView {
             requests_per_s: short.requests_per_s,
+            is_rate_unknown: self.is_rate_unknown(),
             failed_ratio: short.failed_ratio,
             outcomes_per_s: short.outcomes_per_s,
             top_error: short.top_error,
@@ -312,7 +343,10 @@ impl Results {
 
     /// Returns the results for a tenant's or a worker's window.
     pub(crate) fn view(&self, window: &Window) -> ResultsView {
-        ResultsView::new(&window.minute, self.stepped_seconds(MINUTE_MS))
+        ResultsView {
+            is_rate_unknown: self.is_rate_unknown(),
+            ..ResultsView::new(&window.minute, self.stepped_seconds(MINUTE_MS))
+        }
     }
 
     /// Returns how much time the last `period_ms` of a tenant's or a worker's window really cover. The newest bucket is

@@ -26,8 +26,13 @@ pub const OUTCOMES: [&str; 8] = [
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct ResultsView {
-    /// The request rate. For models and the overall total, this and the next three fields cover only the last 10 s.
+    /// The request rate. For models and the overall total, this, `outcomes_per_s`, `top_error` and `failed_ratio`
+    /// cover only the last 10 s.
     pub requests_per_s: f64,
+    /// Whether the gateway has only just begun to count, so that no rate is known yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(test, ts(as = "Option<bool>", optional))]
+    pub is_rate_unknown: bool,
     /// The request rate for each of the [`OUTCOMES`] that occurred.
     pub outcomes_per_s: BTreeMap<String, f64>,
     /// The most common error among the failed requests, such as `401 invalid_api_key`.
@@ -120,6 +125,7 @@ impl ResultsView {
             outcomes_per_s: outcome_rates(counts, seconds),
             top_error: top_error.map(str::to_owned),
             cache_hits_from_engines: false,
+            is_rate_unknown: false,
             requests_per_s: rounded(counts.requests as f64 / seconds),
             failed_ratio: rounded_fraction(counts.failed(), counts.requests),
             abandoned_ratio: rounded_fraction(counts.abandoned, counts.requests),
@@ -132,7 +138,7 @@ impl ResultsView {
             // By Little's law, the mean concurrency is the total request time divided by the elapsed time.
             concurrency: rounded(counts.duration_us() as f64 / 1e6 / seconds),
             computed_tokens_per_s: rounded(counts.computed_tokens as f64 / seconds),
-            output_tokens_per_s: rounded(counts.output_tokens as f64 / seconds),
+            output_tokens_per_s: rounded(counts.generated_tokens() as f64 / seconds),
             miss_causes: MissCauses::from_counts(counts),
             time_ms: PhasesView::from_counts(counts),
             unstable_prefix: UnstablePrefix::detect(counts),
@@ -170,9 +176,15 @@ impl MissCauses {
 }
 
 impl PhasesView {
-    /// Averages over the valid requests that passed the rate limits. Returns `None` if there were none.
+    /// Averages over the valid requests that passed the rate limits. Returns `None` if there were none, or if many have
+    /// failed: those often take no time, and would make an outage look like a speed-up.
     fn from_counts(counts: &Counts) -> Option<Self> {
+        const FAILED_RATIO_MAX: f64 = 0.05;
+
         let requests = counts.offered();
+        if fraction(counts.broken, requests)? > FAILED_RATIO_MAX {
+            return None;
+        }
         let engine_us = ratio(counts.prefill_us + counts.decode_us, requests)?;
 
         // Requests that hide their first token are assumed to have reached it as fast as the others.

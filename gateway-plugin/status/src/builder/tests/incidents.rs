@@ -3,6 +3,7 @@
 mod alerts;
 mod clients;
 mod conditions;
+mod figures;
 mod history;
 mod loss;
 mod pools;
@@ -346,7 +347,16 @@ fn with_a_dead_gateway_and_no_workers_the_outage_is_first() {
     );
     assert_eq!(snapshot.results.failed_ratio, Some(1.0));
     let (serving, mesh) = rig.heal();
-    assert_eq!(serving, [Serving::Served, Serving::Outage, Serving::Served]);
+    // For a moment, the dead gateway's last report suggests that it still has workers.
+    assert_eq!(
+        serving,
+        [
+            Serving::Served,
+            Serving::Failing,
+            Serving::Outage,
+            Serving::Served
+        ]
+    );
     assert_eq!(
         mesh,
         [Verdict::Converged, Verdict::Degraded, Verdict::Converged]
