@@ -301,7 +301,7 @@ async fn explain_queries_all_gateways_and_exits_with_3_if_none_has_the_request()
         one.admin
     );
     for part in [
-        "no gateway has a decision about request r/2",
+        "request r/2 was not found",
         &none,
         "cannot reach",
         "127.0.0.1:1",

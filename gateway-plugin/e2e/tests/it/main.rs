@@ -26,6 +26,7 @@ mod engine_models;
 mod engine_requests;
 mod event_sources;
 mod event_tokens;
+mod explained_results;
 mod failures;
 mod feeds;
 mod fleet_status;

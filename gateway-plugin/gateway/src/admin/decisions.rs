@@ -1,8 +1,9 @@
-//! Endpoints that explain recent routing decisions.
+//! Endpoints that explain recent requests and their routing decisions.
 //!
 //! Each gateway stores only the decisions that it made, and lists them at `/decisions`. `/decisions/ID` and
 //! `/api/requests` query all gateways over the mesh (scatter-gather), so an operator can ask any of them.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use axum::Json;
@@ -12,11 +13,11 @@ use axum::response::{IntoResponse, Response};
 use covey_status::text::list;
 use serde::Deserialize;
 
-use super::peer_queries::{PeerQuery, REQUESTS_MAX, query_all_gateways};
+use super::peer_queries::{PeerQuery, REQUESTS_MAX, query_all_gateways, search_all_gateways};
 use super::printable::{printable, printable_report};
 use crate::gateway::Gateway;
 use crate::telemetry::decisions::{
-    DecisionView, DecisionsReport, Order, PER_REQUEST_MAX, RequestRow, text,
+    DecisionView, DecisionsReport, Order, PER_REQUEST_MAX, RequestRow, ResultView, text,
 };
 
 /// Number of decisions listed by default.
@@ -31,7 +32,7 @@ fn report(gateway: &Gateway, decisions: Vec<DecisionView>) -> DecisionsReport {
     DecisionsReport {
         gateway,
         decisions,
-        queued: Vec::new(),
+        ..DecisionsReport::default()
     }
 }
 
@@ -68,7 +69,7 @@ pub(crate) async fn serve_last(
     Json(report(&gateway, gateway.decisions().last(worker, count))).into_response()
 }
 
-/// Serves the decisions for one request as JSON, or 404 if the request is unknown.
+/// Serves a request's result and decisions as JSON, or 404 if the request is unknown.
 pub(crate) async fn serve_one(
     State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
@@ -76,7 +77,7 @@ pub(crate) async fn serve_one(
     find(&gateway, id).await.map(Json).into_response()
 }
 
-/// Serves the decisions for one request in the text format of `covey explain`.
+/// Serves a request's result and decisions in the text format of `covey explain`.
 pub(crate) async fn serve_text(
     State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
@@ -87,34 +88,53 @@ pub(crate) async fn serve_text(
         .into_response()
 }
 
-/// Collects a request's latest decisions from all gateways, oldest first, and looks for it in their queues. The error
-/// explains why nothing was found.
+/// Collects a request's results and decisions from all gateways, and looks for it in their queues. The error explains why
+/// nothing was found.
 async fn find(gateway: &Arc<Gateway>, id: String) -> Result<DecisionsReport, (StatusCode, String)> {
-    let ((queued, _), (mut found, unresponsive_peers)) = tokio::join!(
+    let ((queued, _), (mut results, without_results), (mut decisions, mut unanswered)) = tokio::join!(
         query_all_gateways(gateway, PeerQuery::Queued(id.clone())),
-        query_all_gateways::<DecisionView>(gateway, PeerQuery::Request(id.clone()))
+        query_all_gateways::<ResultView>(gateway, PeerQuery::Results(id.clone())),
+        search_all_gateways::<DecisionView>(gateway, PeerQuery::Request(id.clone()))
+    );
+    if results.is_empty() && decisions.is_empty() && queued.is_empty() {
+        // A rejected request has only a result.
+        unanswered.extend(without_results);
+        unanswered.sort();
+        unanswered.dedup();
+
+        let reason = not_found(&id, gateway.decisions().capacity(), &unanswered);
+        return Err((StatusCode::NOT_FOUND, reason));
+    }
+
+    results.sort_by_key(|result| Reverse(result.unix_ms));
+    results.truncate(PER_REQUEST_MAX);
+    decisions.sort_by_key(|decision| decision.unix_ms);
+    decisions.drain(..decisions.len().saturating_sub(PER_REQUEST_MAX));
+    Ok(DecisionsReport {
+        queued,
+        results,
+        unanswered,
+        ..report(gateway, decisions)
+    })
+}
+
+/// Says where a request was looked for. `capacity` is the number of requests that a gateway keeps.
+fn not_found(id: &str, capacity: usize, unanswered: &[String]) -> String {
+    let id = printable(id);
+    let searched = format!(
+        "{NO_DECISION} about request {id} among the last {capacity} (setting decisions) of each gateway"
     );
 
-    found.sort_by_key(|decision| decision.unix_ms);
-    found.drain(..found.len().saturating_sub(PER_REQUEST_MAX));
-    if !found.is_empty() || !queued.is_empty() {
-        return Ok(DecisionsReport {
-            queued,
-            ..report(gateway, found)
-        });
-    }
-
-    let mut reason = match gateway.decisions().capacity() {
-        0 => format!("{NO_DECISION} is stored by this gateway: the `decisions` setting is 0"),
-        count => format!(
-            "{NO_DECISION} about request {} among the last {count} (setting decisions) of each gateway",
-            printable(&id)
+    match (capacity, unanswered) {
+        (0, _) => {
+            format!("{NO_DECISION} is stored by this gateway: the `decisions` setting is 0\n")
+        }
+        (_, []) => format!("{searched}\n"),
+        _ => format!(
+            "{searched} that responded; no response from {}, which may have the request\n",
+            list(unanswered)
         ),
-    };
-    if !unresponsive_peers.is_empty() {
-        reason = format!("{reason}; no response from {}", list(&unresponsive_peers));
     }
-    Err((StatusCode::NOT_FOUND, reason + "\n"))
 }
 
 /// Query of `/api/requests`.
@@ -130,7 +150,7 @@ pub(crate) async fn serve_requests(
     Query(query): Query<RequestsQuery>,
 ) -> Response {
     let (mut requests, unresponsive_peers) =
-        query_all_gateways::<RequestRow>(&gateway, PeerQuery::List(query.order)).await;
+        search_all_gateways::<RequestRow>(&gateway, PeerQuery::List(query.order)).await;
 
     query.order.select(&mut requests, REQUESTS_MAX);
 

@@ -1,5 +1,6 @@
 //! The questions that gateways ask each other over the mesh (scatter-gather), and the task that answers them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub(super) enum PeerQuery {
     Request(String),
     /// Asks for the queued request with this ID.
     Queued(String),
+    /// Asks for the results of the requests with this ID. Release 0.1.0 gives no answer.
+    Results(String),
     /// Asks for the first requests in this order.
     List(Order),
     /// Asks for a [`Handover`].
@@ -42,25 +45,58 @@ pub(super) enum PeerQuery {
     },
 }
 
-/// Runs a query locally and on every peer. Returns the combined results, and the names of the peers that sent no usable
-/// response.
+/// Runs a query locally and on every connected peer. Returns the combined results, and the names of the peers that sent no
+/// usable response.
 pub(super) async fn query_all_gateways<T: DeserializeOwned>(
     gateway: &Arc<Gateway>,
     query: PeerQuery,
 ) -> (Vec<T>, Vec<String>) {
+    let answers = ask(gateway, query).await;
+    (answers.results, answers.unresponsive_peers)
+}
+
+/// Like [`query_all_gateways`], but also names the peers that should be running and are not connected.
+pub(super) async fn search_all_gateways<T: DeserializeOwned>(
+    gateway: &Arc<Gateway>,
+    query: PeerQuery,
+) -> (Vec<T>, Vec<String>) {
+    let (answers, status) = tokio::join!(ask(gateway, query), gateway.status());
+
+    let expected = status.peers.iter().filter(|peer| peer.is_expected());
+    let missing: BTreeSet<String> = expected
+        .map(|peer| peer.name.clone())
+        .filter(|name| !answers.responsive_peers.contains(name))
+        .chain(answers.unresponsive_peers.iter().cloned())
+        .collect();
+    (answers.results, missing.into_iter().collect())
+}
+
+/// The combined responses of this gateway and its connected peers.
+struct Answers<T> {
+    results: Vec<T>,
+    responsive_peers: Vec<String>,
+    unresponsive_peers: Vec<String>,
+}
+
+async fn ask<T: DeserializeOwned>(gateway: &Arc<Gateway>, query: PeerQuery) -> Answers<T> {
     let query = serde_json::to_vec(&query).expect("plain data should serialize to JSON");
     let (local, peers) = tokio::join!(run_query(gateway, &query), gateway.mesh().ask_peers(&query));
 
-    let mut results = serde_json::from_slice::<Vec<T>>(&local).unwrap_or_default();
-    let mut unresponsive_peers = Vec::new();
+    let mut answers = Answers {
+        results: serde_json::from_slice(&local).unwrap_or_default(),
+        responsive_peers: Vec::new(),
+        unresponsive_peers: Vec::new(),
+    };
     for (peer, response) in peers {
-        match response.and_then(|json| serde_json::from_slice::<Vec<T>>(&json).ok()) {
-            Some(items) => results.extend(items),
-            None => unresponsive_peers.push(peer.to_string()),
+        if let Some(items) = response.and_then(|json| serde_json::from_slice::<Vec<T>>(&json).ok())
+        {
+            answers.results.extend(items);
+            answers.responsive_peers.push(peer.to_string());
+        } else {
+            answers.unresponsive_peers.push(peer.to_string());
         }
     }
-
-    (results, unresponsive_peers)
+    answers
 }
 
 /// Responds to queries from peers, one at a time, until the task is aborted.
@@ -90,6 +126,7 @@ async fn run_query(gateway: &Arc<Gateway>, query: &[u8]) -> Vec<u8> {
             PeerQuery::Queued(id) => {
                 serde_json::to_vec(decisions.find_queued(&name, &id).as_slice())
             }
+            PeerQuery::Results(id) => serde_json::to_vec(&decisions.results_for(&name, &id)),
             PeerQuery::Handover => Handover::encode(&gateway),
             PeerQuery::Configured(worker) => {
                 let config = gateway.config();

@@ -40,7 +40,7 @@ pub enum Command {
     /// Diagnose configuration, worker and cache prediction problems, and suggest fixes. Can also record a worker's KV
     /// events and replay them offline.
     Doctor(DoctorArgs),
-    /// Show why a request was routed to its worker. You can ask any gateway in the mesh.
+    /// Show what a request's client got, and why it was routed to its worker. You can ask any gateway in the mesh.
     Explain(ExplainArgs),
     /// Record live traffic for the simulator as timings, lengths and keyed hashes, without any prompt text. Pass every
     /// gateway to --admin; a host name expands to all of its addresses.

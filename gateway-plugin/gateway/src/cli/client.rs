@@ -65,6 +65,18 @@ impl AdminClient {
         })
     }
 
+    /// Returns the admin port's URL without a final slash, and without any user name or password.
+    pub(crate) fn shareable_url(&self) -> String {
+        let Ok(mut url) = reqwest::Url::parse(&self.base_url) else {
+            return self.base_url.clone();
+        };
+
+        // These fail only for URLs that cannot have credentials.
+        let _ = url.set_username("");
+        let _ = url.set_password(None);
+        url.as_str().trim_end_matches('/').to_owned()
+    }
+
     /// Posts a JSON body, authenticated with the admin token if there is one, and returns the response text.
     pub(crate) async fn post(
         &self,

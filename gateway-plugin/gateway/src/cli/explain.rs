@@ -1,21 +1,22 @@
-//! `covey explain ID` shows why a request was routed to its worker, and how the request ended.
+//! `covey explain ID` shows what a request's client got, and why the request was routed to its worker.
 //!
-//! Each gateway stores its recent routing decisions. The gateway that we query searches its entire mesh, so one admin
+//! Each gateway stores its recent requests. The gateway that we query searches its entire mesh, so one admin
 //! address is normally enough.
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::client::{AdminClient, ToolError};
 use crate::admin::printable::{json_line, printable, printable_report};
 use crate::cli::args::ExplainArgs;
 use crate::telemetry::decisions::{DecisionsReport, text};
 
-/// No gateway returned a routing decision for the request.
+const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+
+/// No gateway returned anything about the request.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "no gateway has a decision about request {}{}\n  to do: pass the response's x-request-id, and the admin \
-     address of any gateway in the mesh (--admin). Gateways store only recent decisions (see the `decisions` \
-     setting), and none for requests that they rejected themselves",
+    "request {} was not found{}\n  to do: pass the response's x-request-id, and the admin address of any \
+     gateway in the mesh (--admin). Gateways store only recent requests (see the `decisions` setting)",
     printable(.id),
     indented(.reasons)
 )]
@@ -43,9 +44,8 @@ pub async fn explain(args: &ExplainArgs) -> Result<String, ExplainError> {
     let mut reasons = Vec::new();
 
     for admin in addresses.filter(|admin| !admin.is_empty()) {
-        match fetch_decisions(args, admin).await {
-            Ok(report) if args.json => return Ok(json_line(&report)),
-            Ok(report) => return Ok(text::text(&printable_report(&report))),
+        match explain_at(args, admin).await {
+            Ok(text) => return Ok(text),
             Err(error) => reasons.push(error),
         }
     }
@@ -56,10 +56,19 @@ pub async fn explain(args: &ExplainArgs) -> Result<String, ExplainError> {
     })
 }
 
-/// Asks the gateway at `admin` for the request's routing decisions.
-async fn fetch_decisions(args: &ExplainArgs, admin: &str) -> Result<DecisionsReport, ToolError> {
-    let id = utf8_percent_encode(&args.id, NON_ALPHANUMERIC);
-    AdminClient::new(admin, args.timeout)?
-        .json(&format!("/decisions/{id}"))
-        .await
+/// Asks the gateway at `admin` about the request. The text ends with a link to the same explanation on its dashboard.
+async fn explain_at(args: &ExplainArgs, admin: &str) -> Result<String, ToolError> {
+    let client = AdminClient::new(admin, args.timeout)?;
+    let id = utf8_percent_encode(&args.id, ESCAPED_IN_URL);
+    let report: DecisionsReport = client.json(&format!("/decisions/{id}")).await?;
+    if args.json {
+        return Ok(json_line(&report));
+    }
+
+    let link = format!("{}/#/requests?id={id}", client.shareable_url());
+    let explanation = text::text(&printable_report(&report));
+    Ok(format!(
+        "{explanation}\n{}",
+        text::rows_text([("link", link)])
+    ))
 }

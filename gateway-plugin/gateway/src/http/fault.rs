@@ -187,7 +187,7 @@ impl Fault {
     }
 
     /// Returns the default `message` field of the error response.
-    const fn message(self) -> &'static str {
+    pub(crate) const fn message(self) -> &'static str {
         match self {
             Self::BodyIncomplete => "The request body is incomplete.",
             Self::InvalidKey => "The API key is missing or invalid.",

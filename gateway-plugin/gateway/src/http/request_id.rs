@@ -67,7 +67,9 @@ impl RequestIds {
 
 fn is_valid(id: &str) -> bool {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.:=+@~/".contains(c);
-    (1..=CHARS_MAX).contains(&id.len()) && id.chars().all(is_safe)
+    // URLs cannot have these as a path segment.
+    let is_dot_segment = matches!(id, "." | "..");
+    (1..=CHARS_MAX).contains(&id.len()) && id.chars().all(is_safe) && !is_dot_segment
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use hyper::body::Incoming;
 use tokio::time::timeout;
 use tracing::debug;
 
+use super::alias;
 use super::attempt::{NotSent, hedged_attempt};
 use super::body::{ClientBody, Response, Waiting};
 use super::context::RequestContext;
@@ -28,6 +29,7 @@ use super::exchange::AttemptOutcome;
 use super::frontend::Frontend;
 use super::isolation::{Isolation, Protection};
 use super::keep_alive::KeepAlive;
+use super::model_scanner::scan_for_model;
 use super::outgoing::Outgoing;
 use super::request::{self, Head};
 use super::rules::Rules;
@@ -113,7 +115,7 @@ async fn forward(
     frontend: &Arc<Frontend>,
     connection: &ConnectionPermit,
     route: Route,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> Response {
     frontend.lifecycle.gate.decided().await;
     let authentication = frontend.keys.find(request.headers());
@@ -142,6 +144,9 @@ async fn forward(
     let mut response = match admitted {
         Ok(context) => serve(&context, route, request).await,
         Err(response) => {
+            if route.api().is_some() && record.is_rate_limited() {
+                Box::pin(record_model(frontend, &record, &mut request)).await;
+            }
             discard_unadmitted(request);
             response
         }
@@ -160,6 +165,23 @@ async fn forward(
         record.responded(response.status().as_u16());
     }
     response
+}
+
+/// Records the model of a request that a rate limit has rejected before its body was read.
+async fn record_model(
+    frontend: &Frontend,
+    record: &RequestRecord,
+    request: &mut Request<Incoming>,
+) {
+    let Some(name) = scan_for_model(request).await else {
+        return;
+    };
+
+    let target = alias::target(&name, &frontend.config.load().aliases);
+    if target.is_some() {
+        record.on_alias(&name);
+    }
+    record.on_model(&frontend.router, &target.unwrap_or(name));
 }
 
 /// Checks the tenant's rate limits and the gateway's request limit. The error is the response for the client.

@@ -31,6 +31,7 @@ pub(crate) mod frontend;
 mod in_flight;
 pub(crate) mod isolation;
 mod keep_alive;
+mod model_scanner;
 pub(crate) mod models;
 pub(crate) mod observer;
 mod outgoing;

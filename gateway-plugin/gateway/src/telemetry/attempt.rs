@@ -99,6 +99,15 @@ impl Attempt {
             .is_some_and(|result| result.end == End::Failed(Failure::Status(400)))
     }
 
+    /// Returns whether the worker has objected to the request's content, as any other worker would.
+    pub(super) fn is_invalid_request(&self) -> bool {
+        let end = self.end_without_fault();
+        matches!(
+            end,
+            Some(End::Failed(Failure::Status(400 | 413 | 415 | 422)))
+        )
+    }
+
     pub(super) fn is_context_overflow(&self) -> bool {
         self.has_overflowed.load(Ordering::Relaxed)
     }

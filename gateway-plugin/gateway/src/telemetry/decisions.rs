@@ -1,8 +1,9 @@
-//! The decision log: a lock-free ring buffer of recent routing decisions, which backs `covey explain`.
+//! The decision log: recent routing decisions and the results of their requests, which back `covey explain`.
 //!
-//! Storing a decision swaps one pointer, so requests never block. Entries hold worker names and token counts, never
-//! prompt text. New entries overwrite the oldest, which keeps memory bounded (I9).
+//! Entries hold names and token counts, never prompt text.
 
+mod result;
+mod ring;
 mod row;
 pub(crate) mod text;
 mod view;
@@ -10,16 +11,16 @@ mod view;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 
+pub(super) use self::result::{RequestResult, ResultClass};
+use self::ring::Ring;
 pub(crate) use self::row::{Order, RequestRow};
 pub use self::view::{
     CandidateView, DecisionView, DecisionsReport, IndexVersion, QueuedView, ResponseView,
-    ShadowView, SourcesView,
+    ResultView, ShadowView, SourcesView,
 };
 use super::attempt::Attempt;
 
@@ -32,12 +33,12 @@ const SLOW_AGE_MAX: Duration = Duration::from_secs(600);
 /// How many failed requests of each importance are kept.
 const FAILURES_MAX: usize = 50;
 
-/// A ring buffer of the most recent routing decisions.
+/// The most recent routing decisions and request results.
 #[derive(Debug)]
 pub struct Decisions {
-    slots: Box<[ArcSwapOption<Attempt>]>,
-    /// The total number of decisions ever stored, which determines the next slot to overwrite.
-    count: AtomicU64,
+    attempts: Ring<Attempt>,
+    /// Indexed by [`ResultClass`].
+    results: [Ring<RequestResult>; 3],
     /// The latest failed requests, which successes must not overwrite. Those that are only noise have the second queue.
     failures: [Mutex<VecDeque<RequestRow>>; 2],
     /// The requests that are waiting for a worker, oldest first. The limits on queued requests bound their number.
@@ -48,8 +49,8 @@ impl Decisions {
     /// Creates a buffer for `capacity` decisions. With 0, no decision is stored.
     pub(crate) fn new(capacity: usize) -> Self {
         Self {
-            slots: (0..capacity).map(|_| ArcSwapOption::empty()).collect(),
-            count: AtomicU64::new(0),
+            attempts: Ring::new(capacity),
+            results: std::array::from_fn(|_| Ring::new(capacity)),
             failures: Default::default(),
             queued: Mutex::default(),
         }
@@ -58,18 +59,31 @@ impl Decisions {
     /// Returns the maximum number of stored decisions.
     #[must_use]
     pub const fn capacity(&self) -> usize {
-        self.slots.len()
+        self.attempts.capacity()
     }
 
     /// Stores an attempt at its start, unless the capacity is 0.
     pub(super) fn store(&self, attempt: &Arc<Attempt>) {
-        if !self.slots.is_empty() {
-            let index = self.count.fetch_add(1, Ordering::Relaxed);
-            self.slots[(index % self.slots.len() as u64) as usize].store(Some(Arc::clone(attempt)));
-        }
+        self.attempts.store(Arc::clone(attempt));
     }
 
-    /// Stores a failed request, unless the capacity is 0.
+    pub(super) fn store_result(&self, class: ResultClass, result: RequestResult) {
+        self.results[class as usize].store(Arc::new(result));
+    }
+
+    /// Returns the latest results of the requests with this ID. `gateway` is this gateway's name.
+    pub(crate) fn results_for(&self, gateway: &str, id: &str) -> Vec<ResultView> {
+        let latest_of_each_class = self.results.iter().flat_map(|ring| {
+            ring.newest_first()
+                .filter(|result| result.id.as_str() == id)
+                .take(PER_REQUEST_MAX)
+        });
+        latest_of_each_class
+            .map(|result| result.view(gateway))
+            .collect()
+    }
+
+    /// Lists a failed request on the dashboard, unless the capacity is 0.
     pub(super) fn store_failure(&self, mut row: RequestRow, is_noise: bool) {
         row.is_noise = is_noise;
         let mut failures = self.failures[usize::from(is_noise)].lock();
@@ -143,11 +157,11 @@ impl Decisions {
             Order::Recent => {
                 // The failures that reached a worker are among the attempts.
                 rows.retain(|row| row.worker.is_none());
-                self.newest_first().take(count).collect()
+                self.attempts.newest_first().take(count).collect()
             }
             Order::Slow => {
                 rows.clear();
-                let mut attempts: Vec<_> = self.newest_first().collect();
+                let mut attempts: Vec<_> = self.attempts.newest_first().collect();
                 attempts.retain(|attempt| attempt.started.elapsed() < SLOW_AGE_MAX);
                 attempts.sort_by_cached_key(|attempt| Reverse(attempt.silence()));
                 attempts
@@ -170,17 +184,10 @@ impl Decisions {
         rows
     }
 
-    fn newest_first(&self) -> impl Iterator<Item = Arc<Attempt>> {
-        let end = self.count.load(Ordering::Relaxed);
-        let capacity = self.slots.len() as u64;
-        (end.saturating_sub(capacity)..end)
-            .rev()
-            .filter_map(move |index| self.slots[(index % capacity) as usize].load_full())
-    }
-
     /// Returns the `count` most recent matching decisions, oldest first.
     fn latest(&self, count: usize, is_included: impl Fn(&Attempt) -> bool) -> Vec<DecisionView> {
         let mut views: Vec<_> = self
+            .attempts
             .newest_first()
             .filter(|attempt| is_included(attempt))
             .take(count)

@@ -25,8 +25,8 @@ pub(crate) mod summary;
 
 pub use counters::Counters;
 pub use decisions::{
-    CandidateView, DecisionView, Decisions, IndexVersion, QueuedView, ResponseView, ShadowView,
-    SourcesView,
+    CandidateView, DecisionView, Decisions, IndexVersion, QueuedView, ResponseView, ResultView,
+    ShadowView, SourcesView,
 };
 pub use metric_set::CounterBy;
 

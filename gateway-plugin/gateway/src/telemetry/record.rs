@@ -25,7 +25,7 @@ use super::ACCESS_TARGET;
 use super::arrival::{Arrival, address_hash};
 use super::attempt::Attempt;
 use super::counters::{Counters, CountersByModel};
-use super::decisions::{Decisions, RequestRow};
+use super::decisions::{Decisions, RequestResult, RequestRow, ResultClass};
 use super::repeats::RepeatDetector;
 use super::spans::Spans;
 use super::summary::{RequestDetails, Summary, Target};
@@ -168,29 +168,33 @@ impl RequestRecord {
     /// Records the parsed request: its model, its SLO and the pool whose statistics it counts toward.
     pub(crate) fn on_parsed(&self, router: &Router, request: &Request) {
         let fleet = router.fleet_snapshot();
-        let models = fleet.models();
-        let card = models
-            .find(request.model.as_deref())
+        let requested_model = request.model.as_deref();
+        let card = fleet
+            .models()
+            .find(requested_model)
             .map(|model| model.card());
         *self.sample.lock() = Sample::start(&self.telemetry.recorders, card, request);
 
-        let requested_model = request.model.as_deref().unwrap_or_default();
         let mut details = self.details.lock();
-        details.model = card.map(ModelCard::id);
+        set_model(
+            &mut details,
+            router,
+            requested_model.unwrap_or_default(),
+            card,
+        );
+        if matches!(request.work, Work::Information | Work::Administration) {
+            details.target = Target::NoWork;
+        }
         details.sequences = request.sequences.into();
-        details.slo = card
-            .map(|card| router.config().slo_of(&card.base))
-            .unwrap_or_default();
-        details.target = match card {
-            _ if matches!(request.work, Work::Information | Work::Administration) => Target::NoWork,
-            Some(card) => Target::Pool(card.base.clone()),
-            None => Target::UnknownModel(excerpt(requested_model)),
-        };
-        details
-            .model_hash
-            .get_or_insert_with(|| xxh3_64(requested_model.as_bytes()));
         details.is_stream = request.is_stream;
         details.tokenize_us = request.prompt.tokenize_us;
+    }
+
+    /// Records the model of a request that was rejected before it was parsed. Any alias must have been resolved.
+    pub(crate) fn on_model(&self, router: &Router, name: &str) {
+        let fleet = router.fleet_snapshot();
+        let card = fleet.models().find(Some(name)).map(|model| model.card());
+        set_model(&mut self.details.lock(), router, name, card);
     }
 
     /// Polls for a worker, and lists the request as queued for as long as it has to wait.
@@ -260,6 +264,11 @@ impl RequestRecord {
         self.details.lock().rejection = Some(fault);
     }
 
+    /// Returns whether one of the tenant's limits has rejected the request.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        self.details.lock().rejection == Some(Fault::KeyLimit)
+    }
+
     /// Records a rejection and returns the error response for the client.
     pub(crate) fn refuse<B: From<String>>(&self, fault: Fault) -> Response<B> {
         self.rejected(fault);
@@ -315,8 +324,13 @@ impl RequestRecord {
             if pool.is_some()
                 && let Some(ended) = summary.for_worker(attempt)
             {
+                // An invalid request is not the worker's fault, so it counts like a stranger's.
                 let ended = FinishedRequest {
-                    familiarity,
+                    familiarity: if attempt.is_invalid_request() {
+                        Familiarity::Stranger
+                    } else {
+                        familiarity
+                    },
                     ..ended
                 };
                 results.count_attempt(&attempt.decision.chosen.worker, &ended);
@@ -324,19 +338,38 @@ impl RequestRecord {
         }
         drop(results);
 
-        if let Some(error) = ended.outcome.error() {
-            let row = RequestRow::from_failure(&self.id, ended.tenant, summary, error);
-            let is_noise = match ended.outcome {
-                RequestOutcome::Invalid(_) => familiarity == Familiarity::Stranger,
-                RequestOutcome::RateLimited
-                | RequestOutcome::Disconnected
-                | RequestOutcome::ContextOverflow => true,
-                RequestOutcome::Completed
-                | RequestOutcome::Broken(_)
-                | RequestOutcome::Shed(_)
-                | RequestOutcome::Empty => false,
-            };
-            self.telemetry.decisions.store_failure(row, is_noise);
+        self.store_result(summary, ended.outcome, familiarity);
+    }
+
+    /// Keeps the request's result for `covey explain`, and lists it on the dashboard if it is a failure.
+    fn store_result(
+        &self,
+        summary: &Summary<'_>,
+        outcome: RequestOutcome<'_>,
+        familiarity: Familiarity,
+    ) {
+        let class = match outcome {
+            RequestOutcome::Completed => ResultClass::Served,
+            RequestOutcome::Invalid(_) if familiarity == Familiarity::Stranger => {
+                ResultClass::Noise
+            }
+            RequestOutcome::RateLimited
+            | RequestOutcome::Disconnected
+            | RequestOutcome::ContextOverflow => ResultClass::Noise,
+            RequestOutcome::Invalid(_)
+            | RequestOutcome::Broken(_)
+            | RequestOutcome::Shed(_)
+            | RequestOutcome::Empty => ResultClass::Failure,
+        };
+
+        let decisions = &self.telemetry.decisions;
+        let tenant = &self.identity.name;
+        let result = RequestResult::new(&self.id, tenant.clone(), summary, outcome.error());
+        decisions.store_result(class, result);
+
+        if let Some(error) = outcome.error() {
+            let row = RequestRow::from_failure(&self.id, tenant.as_deref(), summary, error);
+            decisions.store_failure(row, class == ResultClass::Noise);
         }
     }
 
@@ -397,6 +430,21 @@ impl Drop for RequestRecord {
             self.log(&summary);
         }
     }
+}
+
+/// Records that a request is for the model `name`, which has this `card` if any worker serves it.
+fn set_model(details: &mut RequestDetails, router: &Router, name: &str, card: Option<&ModelCard>) {
+    details.model = card.map(ModelCard::id);
+    details.slo = card
+        .map(|card| router.config().slo_of(&card.base))
+        .unwrap_or_default();
+    details.target = match card {
+        Some(card) => Target::Pool(card.base.clone()),
+        None => Target::UnknownModel(excerpt(name)),
+    };
+    details
+        .model_hash
+        .get_or_insert_with(|| xxh3_64(name.as_bytes()));
 }
 
 /// Returns the start of a name that a client has chosen, for error descriptions.

@@ -16,6 +16,8 @@ use covey_status::trace::CLIENT_CLOSED;
 use super::attempt::{Attempt, Tokens};
 use crate::http::fault::Fault;
 
+/// Describes an error status that a worker has sent.
+pub(super) const FROM_WORKER: &str = "from the worker";
 const TRUNCATED: RequestOutcome<'_> = RequestOutcome::Broken("truncated stream");
 
 /// What is known about a request so far.
@@ -244,7 +246,7 @@ fn describe_error(status: u16, fault: Option<Fault>, target: &Target) -> String 
         (Some(fault), _) => format!("{status} {}", fault.name()),
         (None, Target::UnknownPath(None)) => format!("{status} unknown_url"),
         (None, Target::UnknownPath(Some(path))) => format!("{status} unknown_url ({path})"),
-        (None, Target::Pool(_) | Target::NoWork) => format!("{status} from the worker"),
+        (None, Target::Pool(_) | Target::NoWork) => format!("{status} {FROM_WORKER}"),
         (None, Target::Unread | Target::UnknownModel(_)) => format!("status {status}"),
     }
 }

@@ -4,6 +4,7 @@ use covey::End;
 use covey_router::workers::ModelCard;
 use serde::{Deserialize, Serialize};
 
+use super::result::without_status;
 use super::view::{millis, response};
 use crate::clock::unix_ms;
 use crate::http::fault::Fault;
@@ -135,13 +136,9 @@ impl RequestRow {
             },
         };
 
-        // The status has a column of its own.
-        let error = error
-            .trim_start_matches(|char: char| char.is_ascii_digit())
-            .trim_start();
         Self {
             status: Some(summary.status),
-            error: Some(error.to_owned()),
+            error: Some(without_status(error).to_owned()),
             ..row
         }
     }

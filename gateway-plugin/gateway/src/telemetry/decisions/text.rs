@@ -1,9 +1,10 @@
-//! Formats routing decisions for `covey explain`: the selected worker and why, the cache prediction, and the actual
-//! result.
+//! Formats a request for `covey explain`: what its client got, the selected worker and why, and the cache prediction.
 //!
 //! *Coverage* is what the gateway believes each worker has cached. It comes from *placements* (prompts that a worker
 //! accepted earlier), *pending prompts* (requests in flight) and the engine's *KV events*. Events take precedence once
 //! a *self-check* confirms that they match the gateway's tokenization.
+
+mod result;
 
 use std::fmt::Write as _;
 
@@ -16,20 +17,24 @@ use super::view::{
 /// The position of the distance among the candidate table's numbers. The column is shown only if zones are in use.
 const DISTANCE_COLUMN: usize = 6;
 
-/// Formats all decisions and queued requests in a report, separated by blank lines.
+/// Formats everything in a report, in sections that are separated by blank lines. What the client got comes first.
 pub(crate) fn text(report: &DecisionsReport) -> String {
-    let mut sections: Vec<String> = report
-        .decisions
-        .iter()
-        .map(|decision| {
-            decision_text(
-                decision.gateway.as_ref().unwrap_or(&report.gateway),
-                decision,
-            )
-        })
-        .collect();
+    let mut sections = result::sections(report);
+    for decision in &report.decisions {
+        let gateway = decision.gateway.as_ref().unwrap_or(&report.gateway);
+        sections.push(decision_text(gateway, decision));
+    }
     sections.extend(report.queued.iter().map(queued_text));
     sections.join("\n")
+}
+
+/// Formats labeled rows. The dashboard splits them at the same column.
+pub(crate) fn rows_text<'a>(rows: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    let mut out = String::new();
+    for (label, text) in rows {
+        let _ = writeln!(out, "{label:<10} {text}");
+    }
+    out
 }
 
 /// Formats a request that has no worker yet.
@@ -53,11 +58,7 @@ fn decision_text(gateway: &str, decision: &DecisionView) -> String {
         prediction_rows(decision),
     ];
 
-    let mut out = String::new();
-    for (label, text) in rows.into_iter().flatten() {
-        let _ = writeln!(out, "{label:<10} {text}");
-    }
-    out + &candidates(decision)
+    rows_text(rows.into_iter().flatten()) + &candidates(decision)
 }
 
 /// Returns the rows that identify the request and explain why its worker was selected.

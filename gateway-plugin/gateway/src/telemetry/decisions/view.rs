@@ -168,7 +168,7 @@ pub struct DecisionView {
 }
 
 /// Response of `/decisions` and `/decisions/ID`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionsReport {
     /// Name of the gateway.
     pub gateway: String,
@@ -177,6 +177,42 @@ pub struct DecisionsReport {
     /// The requests with this ID that are still waiting for a worker.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub queued: Vec<QueuedView>,
+    /// What the clients of the finished requests with this ID got, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub results: Vec<ResultView>,
+    /// The gateways that could not be searched for this ID.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unanswered: Vec<String>,
+}
+
+/// What a client got, as the admin port serves it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResultView {
+    /// The request's `x-request-id`.
+    pub request_id: String,
+    /// The gateway that received the request.
+    pub gateway: String,
+    /// When the request arrived, as Unix time in milliseconds on that gateway's clock.
+    pub unix_ms: u64,
+    /// The name of the request's API key.
+    pub tenant: Option<String>,
+    /// The requested model, after resolving aliases. `None` if the request names none, or was rejected unread.
+    pub model: Option<String>,
+    /// The HTTP status that was sent. `None` if the client left before that. A stream can fail after status 200.
+    pub status: Option<u16>,
+    /// What went wrong, such as `no_worker`. `None` for a complete response.
+    pub error: Option<String>,
+    /// The meaning of `error`, if that is one of the gateway's own error codes.
+    pub message: Option<String>,
+    /// The number of workers that were tried.
+    pub attempts: usize,
+    /// The time from arrival to the end of the response, in milliseconds.
+    pub duration_ms: u64,
+    /// The time from arrival to the first token of a stream, in milliseconds.
+    pub ttft_ms: Option<u64>,
+    /// The length of the output.
+    pub output_tokens: Option<u64>,
 }
 
 /// A request that is waiting in a gateway's queue.

@@ -67,11 +67,7 @@ fn hit() -> DecisionView {
 type Change = fn(&mut DecisionView);
 
 fn shown(decision: DecisionView) -> String {
-    text(&DecisionsReport {
-        gateway: "gw-a".to_owned(),
-        decisions: vec![decision],
-        queued: Vec::new(),
-    })
+    decision_text("gw-a", &decision)
 }
 
 #[test]
@@ -171,16 +167,41 @@ fn escape_sequences_in_a_decision_do_not_reach_the_terminal() {
         (hostile(), hostile(), hostile());
     (decision.reason, decision.outcome, decision.looked_up_by) = (hostile(), hostile(), hostile());
     (decision.response.state, decision.runners_up[0].worker) = (hostile(), hostile());
+    let result = crate::telemetry::decisions::ResultView {
+        request_id: hostile(),
+        model: Some(hostile()),
+        error: Some(hostile()),
+        ..Default::default()
+    };
     let report = DecisionsReport {
         gateway: hostile(),
         decisions: vec![decision],
-        queued: Vec::new(),
+        results: vec![result],
+        unanswered: vec![hostile()],
+        ..DecisionsReport::default()
     };
     let text = text(&crate::admin::printable::printable_report(&report));
     assert!(
-        !text.contains('\u{1b}') && text.lines().count() == 16,
+        !text.contains('\u{1b}') && text.lines().count() == 23,
         "{text}"
     );
+}
+
+#[test]
+fn a_running_request_comes_before_an_older_one_with_the_same_id() {
+    let mut decision = hit();
+    decision.unix_ms = 2_000;
+    decision.response.state = "responding".to_owned();
+    let older = crate::telemetry::decisions::ResultView {
+        unix_ms: 1_000,
+        ..Default::default()
+    };
+    let report = DecisionsReport {
+        decisions: vec![decision],
+        results: vec![older],
+        ..DecisionsReport::default()
+    };
+    assert!(text(&report).starts_with("result     none yet: the request is in flight\n"));
 }
 
 #[test]
