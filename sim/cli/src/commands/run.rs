@@ -180,7 +180,8 @@ fn run_comparison(
         });
     }
 
-    let recorder = PeriodicRecorder::new(&scenario.plan, interval_ms, viewer);
+    let recorder =
+        PeriodicRecorder::new(&scenario.plan, interval_ms, viewer).with_faults_of(scenario);
     // The runs execute in parallel, so the callback below needs a lock to mutate anything.
     let recording_state = Mutex::new((recorder, recording));
 

@@ -555,6 +555,37 @@ async fn the_playback_shows_requests_and_killed_workers_and_can_be_played_again(
     assert!(recording_of(folder.path(), &["play", "r.jsonl"]).await == recording);
 }
 
+#[tokio::test]
+async fn the_playback_announces_faults_and_names_workers_as_the_file_does() {
+    let folder = tempfile::tempdir().unwrap();
+    let text =
+        "gateways = 2\nworkers = 4\nseeds = 1\nwarmup = '5s'\nduration = '40s'\ncompare = ['covey']
+        workload = { kind = 'chat', sessions = '2/s' }
+        fault = [
+          { drain = 'w1', at = '10s', for = '5s' },
+          { surge = 2, at = '15s', for = '5s' },
+          { slow = 'w2', at = '20s', for = '5s' },
+          { restart = 'w3', at = '25s' },
+        ]";
+    std::fs::write(folder.path().join("f.toml"), text).unwrap();
+    let (_, report) = run(text, &["--json"]);
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let recording = recording_of(folder.path(), &["run", "f.toml", "--watch"]).await;
+
+    let faults = report["methods"][0]["mean"]["faults"].as_array().unwrap();
+    assert_eq!(faults.len(), 4);
+    for fault in faults {
+        let name = fault["name"].as_str().unwrap();
+        for change in ["started", "ended"] {
+            assert!(
+                recording.contains(&format!("fault {change}: {name}")),
+                "{name}"
+            );
+        }
+    }
+    assert!(recording.contains(r#""id":"w1""#) && !recording.contains("worker-1"));
+}
+
 /// Starts a command that serves the dashboard, and returns its snapshots.
 async fn recording_of(folder: &Path, args: &[&str]) -> String {
     let mut command = covey_sim(folder, args);

@@ -27,7 +27,7 @@ pub(super) struct Keys {
     /// sizes, this defaults to their total. Default: `4`.
     pub(super) gateways: usize,
     /// Number of workers, up to 4,096. With [groups](#groups), this defaults to their total size. Workers are named
-    /// `w0`, `w1`, and so on; the dashboard shows `w0` as `worker-0`. Default: `12`.
+    /// `w0`, `w1`, and so on. Default: `12`.
     pub(super) workers: Option<usize>,
     /// [Groups](#groups) of identical workers.
     pub(super) group: Vec<GroupKeys>,

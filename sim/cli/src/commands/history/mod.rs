@@ -4,12 +4,14 @@
 //! reports of all gateways. If one gateway is chosen as the *viewer*, the snapshot shows only what that gateway knows.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use anyhow::{Result, bail};
 use clap::Args;
 use covey_mesh::summary::GatewayReport;
 use covey_simulator::check::trace::node_name;
 use covey_simulator::scenario::Plan;
+use covey_simulator::scenario::file::Scenario;
 use covey_simulator::world::{Outcome, RunOptions, World, WorldSnapshot};
 use covey_status::{FaultView, MeshSnapshot, SnapshotBuilder, SnapshotInput, Source, Viewer};
 
@@ -166,6 +168,8 @@ pub(super) struct PeriodicRecorder {
     interval_us: u64,
     next_due_us: u64,
     is_stopped: bool,
+    /// The scenario's faults of workers and of the load, with their times in milliseconds. The world describes the others.
+    scheduled_faults: Vec<(String, Range<u64>)>,
 }
 
 impl PeriodicRecorder {
@@ -175,7 +179,36 @@ impl PeriodicRecorder {
             interval_us: interval_ms * 1_000,
             next_due_us: 0,
             is_stopped: false,
+            scheduled_faults: Vec::new(),
         }
+    }
+
+    /// Makes the snapshots announce the scenario's faults under the names that its report uses.
+    pub(super) fn with_faults_of(mut self, scenario: &Scenario) -> Self {
+        for fault in scenario.faults.iter().filter(|fault| !fault.affects_mesh) {
+            let seconds = scenario.fault_seconds(fault);
+            let during_ms = (seconds.start * 1e3) as u64..(seconds.end * 1e3) as u64;
+            let label = format!("{}, {}–{} s", fault.name, seconds.start, seconds.end);
+            self.scheduled_faults.push((label, during_ms));
+        }
+        self
+    }
+
+    /// Returns the scheduled faults that are active at `t_ms`. A brief one lasts long enough to be in a snapshot.
+    fn active_faults(&self, t_ms: u64) -> impl Iterator<Item = FaultView> {
+        let interval_ms = self.interval_us / 1_000;
+        self.scheduled_faults
+            .iter()
+            .filter(move |(_, during_ms)| {
+                let end_ms = during_ms.end.max(during_ms.start + interval_ms);
+                (during_ms.start..end_ms).contains(&t_ms)
+            })
+            .map(|(name, _)| FaultView {
+                kind: "fault".to_owned(),
+                gateways: Vec::new(),
+                text: name.clone(),
+                since_ms: 0,
+            })
     }
 
     /// Passes a snapshot to `sink` if one is due. Recording stops permanently when `sink` returns `false`.
@@ -185,11 +218,29 @@ impl PeriodicRecorder {
         }
         self.next_due_us = (world.now_us() / self.interval_us + 1) * self.interval_us;
 
-        if let Some(state) = world.snapshot(self.recorder.viewer) {
-            let wants_more = sink(self.recorder.snapshot(state));
+        if let Some(mut state) = world.snapshot(self.recorder.viewer) {
+            state.faults.extend(self.active_faults(state.t_ms));
+            let wants_more = sink(with_scenario_names(&self.recorder.snapshot(state)));
             self.is_stopped = !wants_more;
         }
     }
+}
+
+/// Renames the workers as in scenario files and reports, where the gateways' `worker-1` is `w1`.
+///
+/// The IDs occur in many fields and texts. The gateways keep theirs, because IDs seed the choices of a run.
+fn with_scenario_names(snapshot: &MeshSnapshot) -> MeshSnapshot {
+    const ID_PREFIX: &str = "worker-";
+
+    let json = serde_json::to_string(snapshot).expect("the snapshot should be serializable");
+    let mut pieces = json.split(ID_PREFIX);
+    let mut renamed = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let is_id = piece.starts_with(|char: char| char.is_ascii_digit());
+        renamed.push_str(if is_id { "w" } else { ID_PREFIX });
+        renamed.push_str(piece);
+    }
+    serde_json::from_str(&renamed).expect("renaming should keep the snapshot valid")
 }
 
 /// Runs a plan to its end. Passes a snapshot to `sink` every `interval_ms` of virtual time, until `sink` returns
