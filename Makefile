@@ -40,7 +40,6 @@ cargo:
 # Building an example makes Cargo resolve features as it does for tests, so `make test` can reuse every library.
 demo: export COVEY_DEMO_STARTED := $(shell date +%s)
 demo: cargo ## Compare gateways with and without the mesh, then partition them and restart one
-	@$(MAKE) dashboard > /dev/null 2>&1 || echo "the dashboard will be plain text: \`make dashboard\` shows why"
 	@cargo build $(WORKSPACE) --bin covey --bin covey-sim --example mesh_only
 	@exec "$(TARGET)/debug/covey-sim" demo $(ARGS)
 
@@ -77,8 +76,8 @@ check: docs slow-tests page-tests ## Run CI's other tests, which take long or ne
 slow-tests: cargo
 	@$(MORE_FILES) .ci/install prometheus pyzmq -- $(TEST) --tests -- $(or $(ARGS),slow::)
 
-page-tests: dashboard
-	cd $(PAGE) && npm test --silent
+page-tests: $(PAGE)/node_modules/.package-lock.json
+	cd $(PAGE) && npm run check-build --silent && npm test --silent
 
 verify: lint ## Also check features, rustdoc, the API, licences and advisories (ADVISORY_DB=FOLDER)
 	@.ci/verify
@@ -97,18 +96,14 @@ record-release: cargo ## Record this commit, its documented names and its API as
 	COVEY_RECORD_RELEASE=1 $(TEST) --test it -- released_names::
 	.ci/check api --write
 
-dashboard: $(PAGE)/dist/index.html.gz ## Build the dashboard's page (needs npm)
+dashboard: $(PAGE)/node_modules/.package-lock.json ## Rebuild the dashboard's committed page after a change (needs npm)
+	cd $(PAGE) && npm run build --silent
 
 $(PAGE)/node_modules/.package-lock.json: $(PAGE)/package-lock.json
 	@command -v npm > /dev/null || { echo "npm is missing. Install Node 20.19 or newer from https://nodejs.org" >&2; exit 1; }
 	cd $(PAGE) && npm ci --no-audit --no-fund --loglevel=error
 
-# The build fails after it has written this file if the page is too large.
-.DELETE_ON_ERROR:
-$(PAGE)/dist/index.html.gz: $(PAGE)/node_modules/.package-lock.json gateway-plugin/docs/runbook.md $(shell find $(PAGE)/src $(PAGE)/test $(PAGE)/tools $(PAGE)/*.*)
-	cd $(PAGE) && npm run build --silent
-
-dist: cargo dashboard ## Build the archive and the wheel into target/dist
+dist: cargo ## Build the archive and the wheel into target/dist
 	@gateway-plugin/deploy/dist/build.sh
 
 image: dist ## Build the container image (needs buildah)

@@ -19,11 +19,11 @@ export async function launch() {
   return chromium.launch({ executablePath: CHROMIUM, args: ARGS });
 }
 
-/** Opens a page and collects its errors. */
+/** Opens a page and collects its errors. `prepare` gets the page before it is loaded. */
 export async function open(
   browser,
   url,
-  { width = 1440, height = 900, scheme = 'light', scale = 1, settle = true, touch = false } = {},
+  { width = 1440, height = 900, scheme = 'light', scale = 1, settle = true, touch = false, prepare } = {},
 ) {
   const context = await browser.newContext({
     viewport: { width, height },
@@ -54,9 +54,14 @@ export async function open(
     )
       wrong.push(`request to ${request.url()}`);
   });
+  await prepare?.(page);
   await page.goto(url);
   if (settle)
-    await page.waitForSelector('#app:is([data-connection="live"], [data-connection="playback"])', { timeout: 15_000 });
+    await page.waitForSelector(
+      '#app[data-history="complete"]:is([data-connection="live"], [data-connection="playback"])',
+      { timeout: 15_000 },
+    );
+  if (settle) await page.evaluate(() => new Promise(requestAnimationFrame));
   return { page, wrong, close: () => context.close() };
 }
 
@@ -94,7 +99,7 @@ const firstScreen = (page) =>
     })),
   }));
 
-/** Lists the visible texts that overlap another text, leave their cell or panel, or break in the middle of a word. */
+/** Lists the visible texts that overlap another text, leave their cell or panel, are cut off, or break in the middle of a word. An ID may break only if it fills a whole line. */
 export const layoutProblems = (page) => page.evaluate(findLayoutProblems);
 
 /** Runs in the page. */
@@ -123,6 +128,9 @@ function findLayoutProblems() {
     return part;
   };
 
+  // An ID is an inline block, which moves to a line of its own before it wraps.
+  const mayWrap = (element) => element.matches('.id, .link a');
+
   const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
   while (walker.nextNode()) {
     const node = walker.currentNode;
@@ -131,8 +139,12 @@ function findLayoutProblems() {
 
     for (const { 0: word, index } of node.data.matchAll(/\S+/g)) {
       const tops = rectsOf(node, index, index + word.length).map(({ top }) => top);
-      if (Math.max(...tops) - Math.min(...tops) > 4) problems.push(`"${word}" is broken across lines`);
+      if (Math.max(...tops) - Math.min(...tops) > 4 && !mayWrap(element))
+        problems.push(`"${word}" is broken across lines`);
     }
+    const { overflowX } = getComputedStyle(element);
+    if (['hidden', 'clip'].includes(overflowX) && element.scrollWidth > element.clientWidth + 1)
+      problems.push(`"${node.data}" is cut off`);
 
     const box = (element.closest('td, th, .aspect, .panel, .card, .incident') ?? document.body).getBoundingClientRect();
     for (const rect of rectsOf(node, 0, node.length)) {

@@ -102,7 +102,7 @@ export class Fleet {
       await fleet.#addGateways(gateways, ports);
       if (keys.length > 0) fleet.#addKeys(keys);
       await prepare?.(fleet);
-      await Promise.all(fleet.workers.map((worker) => fleet.startWorker(worker)));
+      await Promise.all(fleet.workers.filter(({ args }) => args).map((worker) => fleet.startWorker(worker)));
       await Promise.all(fleet.gateways.map((gateway) => fleet.startGateway(gateway)));
       return fleet;
     } catch (error) {
@@ -177,6 +177,11 @@ export class Fleet {
     await this.startWorker(worker);
   }
 
+  /** Returns the secret of an API key. */
+  key(name) {
+    return this.#keys.get(name);
+  }
+
   #addKeys(names) {
     this.#keys = new Map(names.map((name) => [name, randomBytes(24).toString('hex')]));
     const entries = [...this.#keys].map(
@@ -240,7 +245,7 @@ export class Fleet {
   async startGateway(gateway, within_ms = 30_000) {
     gateway.process = new Process(
       gateway.name,
-      binary('covey'),
+      process.env.GATEWAY_BINARY ?? binary('covey'),
       [...gateway.args, '--config', this.#configure(gateway), '--mesh-secret-file', gateway.secret],
       gateway.env,
     );

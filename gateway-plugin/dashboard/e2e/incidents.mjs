@@ -118,8 +118,11 @@ async function check(fault, number, fleet, page) {
       Math.abs(since_ms - start_ms) <= SINCE_ERROR_MS,
       `${kind} began ${since_ms - start_ms} ms after the fault`,
     );
-  for (const [id, words] of Object.entries(verdicts))
-    assert.ok(words.length <= (fault[id] ? 3 : 1), `${id} changed too often: ${words.join(' → ')}`);
+  for (const [id, words] of Object.entries(verdicts)) {
+    // An outage is "failing" until all gateways have confirmed it.
+    const states = words.filter((word, at) => word !== 'failing' || words[at + 1] !== 'outage');
+    assert.ok(states.length <= (fault[id] ? 3 : 1), `${id} changed too often: ${words.join(' → ')}`);
+  }
 }
 
 async function checkOtherSide(fault, gateway, start) {

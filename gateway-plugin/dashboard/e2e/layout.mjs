@@ -17,7 +17,12 @@ const PARTITIONED = { past: 35 };
 
 const lossyLink = (from, to) => (from + to === 3 && from * to === 2 ? { loss_permille: 52, rtt_us: 145_000 } : null);
 
+const LONG_NAMES = { ...PARTITIONED, gateways: 4, workers: 4, models: 2, tenants: 3 };
+
 const FLEETS = {
+  'names-differ-at-start': { ...LONG_NAMES, naming: 'start' },
+  'names-differ-in-middle': { ...LONG_NAMES, naming: 'middle' },
+  'names-differ-at-end': { ...LONG_NAMES, naming: 'end' },
   'small-addresses': { ...HEALTHY, gateways: 3, workers: 5, naming: 'addresses' },
   'small-pods-zones-partition': {
     ...PARTITIONED,
@@ -65,7 +70,7 @@ async function saveShots(page, name) {
 }
 
 for (const [fleet, options] of Object.entries(FLEETS)) {
-  test(`nothing overlaps, overflows or breaks within an ID: ${fleet}`, async () => {
+  test(`nothing overlaps, overflows or is cut off: ${fleet}`, async () => {
     const fake = await serve(options);
     fake.freeze();
     const { page, wrong, close } = await open(browser, fake.url, { height: HEIGHT });
@@ -76,7 +81,15 @@ for (const [fleet, options] of Object.entries(FLEETS)) {
         for (const name of PAGES) {
           await visit(page, name);
           if (name === 'workers') await page.locator('#workers tbody button').first().click();
-          if (name === 'requests') await page.waitForSelector('#requests td');
+          if (name === 'requests') {
+            await page.locator('#requests .body > .scroll tbody button').first().click();
+            await page.waitForSelector('.explanation td');
+          }
+          if (name === 'convergence' && options.gateways <= 5) {
+            const labels = await page.locator('.matrix text').allTextContents();
+            const names = labels.filter((label) => !/ms|%/.test(label) && !ZONES.includes(label));
+            assert.equal(new Set(names).size, options.gateways, `${names}`);
+          }
 
           problems.push(...(await layoutProblems(page)).map((problem) => `${name} at ${width} px: ${problem}`));
           await saveShots(page, `${fleet}-${name}-${width}`);
@@ -90,7 +103,7 @@ for (const [fleet, options] of Object.entries(FLEETS)) {
   });
 }
 
-test('on a laptop, tables fit the window and show short names in full', async () => {
+test('on a laptop, tables fit the window and show short names on one line', async () => {
   const fake = await serve(FLEETS['small-addresses']);
   const { page, close } = await open(browser, fake.url, { width: 1280 });
   try {
@@ -102,9 +115,7 @@ test('on a laptop, tables fit the window and show short names in full', async ()
           .filter((element) => {
             if (element.matches('.scroll')) return element.scrollWidth > element.clientWidth;
 
-            const range = document.createRange();
-            range.selectNodeContents(element);
-            return element.textContent.length <= 11 && range.getBoundingClientRect().width > element.offsetWidth + 1;
+            return element.textContent.length <= 11 && element.offsetHeight > 24;
           })
           .map(({ textContent }) => textContent),
       );
@@ -135,10 +146,12 @@ test('the check finds each kind of problem', async () => {
   await page.setContent(`
     <p style="width: 60px; overflow-wrap: anywhere">10.0.12.34:8000</p>
     <p style="margin-bottom: -30px">above</p><p>below</p>
-    <div class="panel" style="width: 20px">sideways</div>`);
+    <div class="panel" style="width: 20px">sideways</div>
+    <p style="width: 20px; overflow: hidden">shortened</p>`);
   assert.deepEqual((await layoutProblems(page)).toSorted(), [
     '"10.0.12.34:8000" is broken across lines',
     '"above" overlaps "below"',
+    '"shortened" is cut off',
     '"sideways" leaves its box',
   ]);
   await page.close();

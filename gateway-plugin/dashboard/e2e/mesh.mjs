@@ -196,8 +196,9 @@ test('the page detects that its gateway was killed, and connects again', async (
     await page.waitForFunction(() => document.querySelector('#verdict').dataset.word === 'converged', undefined, {
       timeout: 20_000,
     });
+    // A gateway responds with 503 until it has its first snapshot.
     assert.deepEqual(
-      wrong.filter((line) => !/ERR_CONNECTION|ERR_INCOMPLETE|ERR_EMPTY/.test(line)),
+      wrong.filter((line) => !/ERR_CONNECTION|ERR_INCOMPLETE|ERR_EMPTY|status of 503/.test(line)),
       [],
     );
   } finally {

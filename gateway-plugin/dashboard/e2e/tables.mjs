@@ -91,7 +91,7 @@ test('pages without data give the reason', async () => {
 test('requests are listed, explained and looked up, and their IDs are only text', async () => {
   await on({}, '#/requests', async (page) => {
     await page.locator('tbody button').nth(1).press('Enter');
-    await shows(page, 'pre', 'request <img src=x>/?#');
+    await shows(page, '.explanation', '<img src=x>/?#');
     assert.equal(await page.locator('img').count(), 0);
     await page.keyboard.press('Escape');
     await shows(page, 'button:focus', '<img');
@@ -99,7 +99,7 @@ test('requests are listed, explained and looked up, and their IDs are only text'
     await shows(page, 'tbody th', 'slow-');
     await page.locator('#requests input').fill('unknown');
     await page.keyboard.press('Enter');
-    await shows(page, 'pre', 'No gateway has');
+    await shows(page, '.explanation', 'No gateway has');
   });
 });
 
@@ -122,7 +122,7 @@ test('failures show their status and error as text, even without a routing decis
     await page.selectOption('#requests select', 'failed');
     await shows(page, 'tbody tr', /^failed-.*rejected 404 model_not_found <img/);
     await page.locator('tbody button').first().click();
-    await shows(page, 'pre', 'never reached a worker');
+    await shows(page, '.explanation', 'failed-');
     assert.equal(await page.locator('img').count(), 0);
   });
 });

@@ -2,17 +2,19 @@
 //
 // The source is either a gateway's live stream or a recording (playback). Snapshots go into the `Store`, and the
 // `Cursor` selects the one that is displayed.
+import { Banner } from './banner';
 import { ConnectionMonitor, onUncaughtError } from './connection';
 import { Cursor, SPEEDS, TimeWindow } from './cursor';
 import { attr, el, setRich, setText } from './dom';
-import { moment, pluralize } from './format';
+import { day, moment, pluralize } from './format';
+import { LiveSource, type HistoryState } from './live';
 import { displayOrder } from './order';
 import { Pages } from './pages';
 import type { Scene } from './panel';
-import { readRoute, writeRoute, type Route } from './route';
+import { readRoute, updateRoute, type Route } from './route';
 import type { Info, MeshSnapshot } from './snapshot';
-import { fetchInfo, fetchRecording, LiveStream, readRecording } from './source';
-import { describeSkipped, Store, storeRecording } from './store';
+import { fetchInfo, fetchRecording, readRecording } from './source';
+import { describeSkipped, Store, storeRecording, type Received } from './store';
 import { applyTheme, chooseTheme, invalidateTheme, savedTheme, verdictClass, type ThemeChoice } from './theme';
 import { TimeBar } from './timebar';
 
@@ -26,6 +28,11 @@ const DROPPED_SHOWN_MS = 10_000;
 /** Above this snapshot size, a live stream redraws the panels only every `LARGE_DRAWN_EVERY` snapshots. */
 const LARGE_BYTES = 200_000;
 const LARGE_DRAWN_EVERY = 5;
+const HISTORY_LABELS: Record<HistoryState, string> = {
+  loading: 'loading history',
+  complete: '',
+  incomplete: 'history incomplete',
+};
 
 export function start(root: HTMLElement): void {
   const app = new App(root);
@@ -36,6 +43,14 @@ export function start(root: HTMLElement): void {
 /** Returns the serving verdict if requests are slow or failing, and the mesh verdict otherwise. */
 function headlineVerdict({ serving, verdict }: Pick<MeshSnapshot, 'serving' | 'verdict'>): string {
   return ['slow', 'failing', 'outage'].includes(serving.word) ? serving.word : verdict.word;
+}
+
+function describeMissingMoment(time: NonNullable<Route['time']>, isLive: boolean): string {
+  if (!isLive) return 'This recording does not contain the moment that the link points to.';
+  if ('t_s' in time) return 'The link points to a moment in a recording. This page shows the present.';
+
+  const linked = `${day(time.at_ms)} ${moment(time.at_ms, false, false)}`;
+  return `The link points to ${linked}, which is not in this gateway's history. This page shows the present.`;
 }
 
 /** Returns whether to redraw only the verdicts and incidents, which keeps a large fleet below 5 % of a CPU core. */
@@ -62,16 +77,19 @@ class App {
   private readonly title = el('span', { class: 'label' });
   private readonly status = el('span', { class: 'status', role: 'status' }, 'connecting');
   private readonly nowChip = el('span', { class: 'now-chip', hidden: true });
-  private readonly banner = el('p', { class: 'banner', role: 'alert', hidden: true });
+  private readonly historyChip = el('span', { class: 'history-chip', role: 'status', hidden: true });
+  private readonly banner = new Banner();
+  private readonly downloadLink = el('a', { href: 'api/recording', download: '', hidden: true }, 'download recording');
   private readonly reloadButton = el('button', { type: 'button', hidden: true }, 'back to live');
   private readonly monitor = new ConnectionMonitor(performance.now());
-  /** The banner shows this message about the connection, followed by `notice`. */
-  private connectionMessage = '';
-  private notice = '';
-  private noticeUntil = Infinity;
   private droppedSnapshots = 0;
   private info: Info | null = null;
-  private stream: LiveStream | null = null;
+  private source: LiveSource | null = null;
+  private history: HistoryState = 'loading';
+  /** Whether the URL has a time that cannot be looked up until the history has been loaded. */
+  private isLinkPending = true;
+  /** Whether the banner has said that a link's moment is missing. */
+  private hasReportedLink = false;
   /** Identifies what the panels last drew. An empty key forces a redraw. */
   private drawnKey = '';
   private isDrawScheduled = false;
@@ -119,12 +137,15 @@ class App {
     skipLink.addEventListener('click', () => this.pages.root.focus());
 
     const brand = el('h1', {}, 'Covey', el('span', { class: 'sr' }, ': mesh status'));
-    const header = el('header', { class: 'top' }, brand, this.pages.nav, this.title, this.nowChip, this.status);
-    header.append(this.timeBar.toggle, this.reloadButton, this.createThemePicker());
-    this.reloadButton.addEventListener('click', () => location.reload());
+    const header = el('header', { class: 'top' }, brand, this.pages.nav, this.title, this.nowChip, this.historyChip);
+    header.append(this.status, this.timeBar.toggle, this.reloadButton, this.createThemePicker());
+    this.reloadButton.addEventListener('click', () => {
+      updateRoute({ time: null });
+      location.reload();
+    });
 
-    this.root.append(skipLink, header, this.banner, this.pages.root, this.createFooter());
-    this.pages.show(readRoute(location.hash).page);
+    this.root.append(skipLink, header, this.banner.root, this.pages.root, this.createFooter());
+    this.pages.show(readRoute(location.hash));
     this.watchViewport();
   }
 
@@ -146,7 +167,7 @@ class App {
     return picker;
   }
 
-  /** Creates the footer, with the keyboard help and a file picker for recordings. */
+  /** Creates the footer, with the keyboard help and the controls that save and open recordings. */
   private createFooter(): HTMLElement {
     const fileInput = el('input', {
       type: 'file',
@@ -162,11 +183,15 @@ class App {
       fileInput.value = '';
     });
 
-    const help =
-      'Keyboard: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live. ' +
-      'To record: curl HOST:9080/api/recording > FILE';
+    this.downloadLink.addEventListener('click', () => {
+      const now_ms = Date.now();
+      this.downloadLink.download = `covey-${day(now_ms)}-${moment(now_ms, false, false).replaceAll(':', '')}.jsonl`;
+    });
+
+    const help = 'Keyboard: ← → snapshot, shift ← → event, Home, End, space play, [ ] speed, L live.';
     const openLabel = el('label', { class: 'open', for: 'open-file' }, 'open recording');
-    return el('footer', {}, el('p', {}, help), openLabel, fileInput, el('a', { href: 'plain' }, 'plain page'));
+    const plainLink = el('a', { href: 'plain' }, 'plain page');
+    return el('footer', {}, el('p', {}, help), this.downloadLink, openLabel, fileInput, plainLink);
   }
 
   /** Redraws when the width changes or the browser tab becomes visible. */
@@ -202,35 +227,50 @@ class App {
     if (info.mode === 'playback') {
       this.monitor.waiting('Loading the recording.');
       this.scheduleDraw();
-      this.loadRecording(await fetchRecording(), info.label);
+      this.loadRecording(await fetchRecording(), info.label, true);
       return;
     }
 
     this.monitor.waiting(`Connected to ${info.label}; waiting for its first snapshot.`);
     this.window.span_ms = LIVE_SPAN_MS;
     this.timeBar.showSpan(LIVE_SPAN_MS);
-    this.stream = new LiveStream({
-      snapshot: (snapshot, json) => this.onSnapshot(snapshot, json),
+    this.downloadLink.hidden = false;
+    this.source = new LiveSource({
+      present: (received) => this.onPresent(received),
+      missed: (firstPresent, merged) => {
+        this.store.replaceFrom(firstPresent, merged);
+        this.scheduleDraw();
+      },
+      history: (state) => this.onHistory(state),
       dropped: (why) => this.onInvalidSnapshot(why),
       broken: (why) => this.onDisconnect(why),
     });
-    this.stream.start();
+    void this.source.run();
     this.scheduleDraw();
   }
 
-  private onSnapshot(snapshot: MeshSnapshot, json: string): void {
-    const wasEmpty = this.store.entries.length === 0;
+  private onPresent({ snapshot, json }: Received): void {
     this.store.push(snapshot, json);
     this.monitor.onSnapshot(performance.now());
-    if (wasEmpty) this.seekToUrl();
     this.scheduleDraw();
+  }
+
+  private onHistory(state: HistoryState): void {
+    const hasChanged = state !== this.history;
+    this.history = state;
+    attr(this.root, 'data-history', state);
+    this.historyChip.hidden = state === 'complete';
+    setText(this.historyChip, HISTORY_LABELS[state]);
+
+    if (this.isLinkPending) this.seekToUrl();
+    if (hasChanged) this.redrawAll();
   }
 
   private onInvalidSnapshot(why: string): void {
     this.droppedSnapshots += 1;
     const dropped = `${this.droppedSnapshots} ${pluralize(this.droppedSnapshots, 'snapshot')}`;
     const message = `This page cannot read the gateway's snapshots: ${dropped} dropped so far: ${why}.`;
-    this.notify(message, performance.now() + DROPPED_SHOWN_MS);
+    this.banner.notify(message, DROPPED_SHOWN_MS);
   }
 
   private onDisconnect(why: string): void {
@@ -242,7 +282,7 @@ class App {
   onCrash(why: string): void {
     if (this.monitor.hasCrashed()) return;
     this.monitor.onCrash(why, performance.now());
-    this.stream?.stop();
+    this.source?.stop();
     this.cursor.playing = false;
 
     attr(this.root, 'data-connection', 'broken');
@@ -258,57 +298,67 @@ class App {
   }
 
   private async openFile(file: File): Promise<void> {
-    this.loadRecording(await readRecording(file), file.name);
+    this.loadRecording(await readRecording(file), file.name, false);
   }
 
-  /** Switches to playback. If `snapshots` is an error message or cannot be processed, the current data stays. */
-  private loadRecording(snapshots: MeshSnapshot[] | string, label: string): void {
+  /**
+   * Switches to playback. If `snapshots` is an error message or cannot be processed, the current data stays. `isLinked`
+   * says whether the URL's time refers to this recording.
+   */
+  private loadRecording(snapshots: MeshSnapshot[] | string, label: string, isLinked: boolean): void {
     if (this.monitor.hasCrashed()) return;
     const recording = typeof snapshots === 'string' ? snapshots : storeRecording(snapshots);
     if (typeof recording === 'string') {
-      this.notify(`${label} cannot be shown: ${recording}.`);
+      this.banner.notify(`${label} cannot be shown: ${recording}.`);
       return;
     }
-    this.stream?.stop();
+    this.source?.stop();
     this.reloadButton.hidden = this.info?.mode !== 'live';
     this.monitor.playback();
     this.info = { mode: 'playback', label, package_version: recording.first()?.snapshot.source.package_version ?? '' };
 
     this.store.adopt(recording);
-    this.connectionMessage = '';
-    this.notify(describeSkipped(snapshots.length, recording));
+    this.downloadLink.hidden = true;
+    this.isLinkPending = false;
+    this.onHistory('complete');
+    this.banner.showConnection('');
+    this.banner.notify(describeSkipped(snapshots.length, recording));
 
     // Show the whole recording, starting at the beginning unless the URL has a time.
     this.window.span_ms = null;
     this.timeBar.showSpan(null);
     this.cursor.live = false;
     this.cursor.start();
-    this.seekToUrl();
+    if (isLinked) this.seekToUrl();
+    else updateRoute({ time: null });
     this.scheduleDraw();
   }
 
-  /** Shows a notice until it is replaced, or until `until_ms` on the `performance.now()` clock. */
-  private notify(text: string, until_ms = Infinity): void {
-    this.notice = text;
-    this.noticeUntil = until_ms;
-    this.showMessages();
-  }
-
-  private showMessages(): void {
-    const text = [this.connectionMessage, this.notice].filter((part) => part !== '').join(' ');
-    this.banner.hidden = text === '';
-    setText(this.banner, text);
-  }
-
+  /** Moves the cursor to the URL's time. If that moment is not stored, says so instead of showing another one. */
   private seekToUrl(): void {
     const { time } = readRoute(location.hash);
-    if (time) this.cursor.seek('t_s' in time ? this.store.origin_ms() + time.t_s * 1000 : time.at_ms);
+    this.isLinkPending = time !== null && this.history === 'loading';
+    if (!time || this.isLinkPending) return;
+
+    const t_ms = 't_s' in time ? this.store.origin_ms() + time.t_s * 1000 : time.at_ms;
+    if (this.store.covers(t_ms) && ('at_ms' in time || !this.isLive())) {
+      if (this.hasReportedLink) this.banner.notify('');
+      this.hasReportedLink = false;
+      this.cursor.seek(t_ms);
+      return;
+    }
+
+    if (this.isLive()) this.cursor.follow();
+    this.hasReportedLink = true;
+    this.banner.notify(describeMissingMoment(time, this.isLive()));
+    updateRoute({ time: null });
   }
 
   /** Handles a URL change. If the URL has no time, the cursor stays where it is. */
   private navigate(): void {
-    this.pages.show(readRoute(location.hash).page);
-    this.moveCursor(() => this.seekToUrl());
+    this.pages.show(readRoute(location.hash));
+    this.seekToUrl();
+    if (!this.isLinkPending) this.moveCursor(() => {});
   }
 
   /** Writes the cursor position to the URL, so that the current view can be shared. */
@@ -317,14 +367,13 @@ class App {
     if (!this.isLive()) time = { t_s: Math.round(this.cursor.t_ms() - this.store.origin_ms()) / 1000 };
     else if (!this.cursor.live) time = { at_ms: Math.round(this.cursor.t_ms()) };
 
-    const hash = writeRoute({ page: readRoute(location.hash).page, time });
-    if (location.hash !== hash)
-      history.replaceState(null, '', hash === '' ? location.pathname + location.search : hash);
+    updateRoute({ time });
   }
 
   /** Runs a user action that changes the displayed time, and then updates the page and the URL. */
   private moveCursor(action: () => void): void {
     if (this.store.entries.length === 0) return;
+    this.isLinkPending = false;
     action();
     this.redrawAll();
     if (!this.cursor.playing) this.updateUrl();
@@ -408,11 +457,10 @@ class App {
     });
   }
 
-  /** Runs periodically to detect a silent stream, expire the notice, and refresh the age of stale data. */
+  /** Runs periodically to detect a silent gateway, and to refresh the age of stale data. */
   private tick(): void {
     if (this.monitor.hasCrashed()) return;
     if (this.monitor.tick(performance.now())) this.scheduleDraw();
-    if (performance.now() > this.noticeUntil) this.notify('');
     if (this.monitor.connection.kind === 'broken') this.scheduleDraw();
   }
 
@@ -421,9 +469,12 @@ class App {
     this.scheduleDraw();
   }
 
-  /** Schedules one draw for the next animation frame, unless the tab is hidden. */
+  /** Schedules one draw for the next animation frame, unless the tab is hidden. Its title is visible even then. */
   private scheduleDraw(): void {
-    if (this.isDrawScheduled || document.hidden || this.monitor.hasCrashed()) return;
+    if (this.monitor.hasCrashed()) return;
+    this.drawTabTitle();
+
+    if (this.isDrawScheduled || document.hidden) return;
     this.isDrawScheduled = true;
     requestAnimationFrame(() => {
       this.isDrawScheduled = false;
@@ -492,7 +543,17 @@ class App {
     if (!this.cursor.playing) this.updateUrl();
   }
 
-  /** Updates the source label, the tab title, the connection status and the banner. */
+  /** Shows the current verdict, or in a recording the one at the cursor. */
+  private drawTabTitle(): void {
+    const entry = this.isLive() ? this.store.last() : this.store.entries[this.cursor.index()];
+    if (!entry) return;
+
+    const isBroken = this.monitor.connection.kind === 'broken';
+    const title = `${isBroken ? 'disconnected' : headlineVerdict(entry.snapshot)} · Covey · ${this.info?.label ?? ''}`;
+    if (document.title !== title) document.title = title;
+  }
+
+  /** Updates the source label, the connection status and the banner. */
   private drawHeader(scene: Scene): void {
     const { snapshot, connection, quiet_ms, simulated } = scene;
     const { cluster, viewer } = snapshot.source;
@@ -501,20 +562,21 @@ class App {
 
     if (connection.kind === 'playback') {
       const clusterNote = cluster && !simulated ? `, cluster ${cluster}` : '';
-      setRich(this.title, `playback of ${label}${clusterNote}`);
+      const dateNote = simulated ? '' : `, recorded on ${day(snapshot.t_ms)}`;
+      setRich(this.title, `playback of ${label}${clusterNote}${dateNote}`);
       setText(this.status, 'playback');
     } else {
       setRich(this.title, `cluster ${cluster}, reported by ${viewer ?? 'all gateways'}`);
       setText(this.status, isBroken ? 'disconnected' : 'live');
     }
     attr(this.status, 'data-kind', connection.kind);
-    document.title = `${isBroken ? 'disconnected' : headlineVerdict(snapshot)} · Covey · ${label}`;
 
     const quiet_s = Math.floor(quiet_ms / 1000);
-    this.connectionMessage = isBroken
-      ? `Disconnected (${connection.why}), last snapshot ${quiet_s} s ago. The panels show that snapshot.`
-      : '';
-    this.showMessages();
+    this.banner.showConnection(
+      isBroken
+        ? `Disconnected (${connection.why}), last snapshot ${quiet_s} s ago. The panels show that snapshot.`
+        : '',
+    );
     this.drawNowChip(scene);
   }
 

@@ -3,7 +3,6 @@
 // A worker's "coverage" is the set of blocks that a replica believes it has cached. When the cache is full, the replica
 // makes a "cut": it raises the worker's "watermark", and drops all blocks last used before that time.
 import { healthByName, type GatewayHealth } from './convergence/health';
-import { sum } from './series';
 import { COVERAGE, type CoverageView, type MeshSnapshot } from './snapshot';
 
 export interface Derived {
@@ -52,7 +51,7 @@ function isCut(before: CoverageView, now: CoverageView): boolean {
 function queue({ models }: MeshSnapshot): Derived['queue'] {
   if (models.length === 0) return null;
   return {
-    gateways: sum(models.map((model) => model.queue.gateways)),
-    engines: sum(models.map((model) => model.queue.engines)),
+    gateways: models.reduce((sum, model) => sum + model.queue.gateways, 0),
+    engines: models.reduce((sum, model) => sum + model.queue.engines, 0),
   };
 }

@@ -41,12 +41,12 @@ export function setText(element: Element, text: string): void {
 /** Words with punctuation between their characters, such as `10.0.12.34:8000` or `vllm-7d9c6b5f4-x2k9q`. */
 const COMPOUND_WORD = /(\S*\w[-./:_]+\w\S*)/;
 
-/** Creates an ID that stays on one line. If it is too long, the style sheet hides its start, which pods have in common. */
+/** Creates an ID, which wraps only if it is longer than a whole line. It is never cut, because any part may be unique. */
 export function identifier(text: string): HTMLElement {
-  return el('span', { class: 'id', title: text.length > 16 && text }, text);
+  return el('span', { class: 'id' }, text);
 }
 
-/** Splits prose into nodes, so that no line break falls within an ID. */
+/** Splits prose into nodes, so that line breaks fall between IDs. */
 export function prose(text: string): (Node | string)[] {
   return text.split(COMPOUND_WORD).map((part, index) => (index % 2 === 1 ? identifier(part) : part));
 }

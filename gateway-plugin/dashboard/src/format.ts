@@ -88,6 +88,12 @@ export function moment(t_ms: number, simulated: boolean, precise = true): string
   return precise ? `${clock}.${Math.floor(date.getMilliseconds() / 100)}` : clock;
 }
 
+/** Formats a local date, as in "2027-01-09". */
+export function day(t_ms: number): string {
+  const date = new Date(t_ms);
+  return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
+}
+
 const DAY_S = 86_400;
 const STEPS_S = [
   0.1,

@@ -7,16 +7,18 @@ export const TERMS = {
     'Served: workers are available and few requests fail. Waiting: all workers are starting, drained, disabled or asleep. Slow: requests are queueing or missing the SLO. Failing: some requests fail. Outage: all requests fail. Unknown: there is no data, or no request has succeeded yet.',
   requests:
     'Requests finished per second, across all gateways. Client error: status 3xx or 4xx. Empty: status 2xx without output. Overloaded: shed by a gateway. Timed out: the client gave up before the first token. Client errors and empty responses count as failed only for clients that were recently served, and rate limiting never does.',
-  'output tokens': 'Tokens generated per second, across all models.',
+  'output tokens':
+    'Tokens generated per second, across all models. If a response has several sequences, only one is counted.',
   tpot: 'Time per output token (TPOT). For non-streaming requests, TPOT includes the prefill, because the gateway cannot see the first token.',
-  ttft: 'Time to first token (TTFT), measured from the arrival of a streaming request. Half of all requests are faster than p50, and 99 % are faster than p99.',
+  ttft: 'Time to first token (TTFT), measured from the arrival of a streaming request. Half of all requests are faster than p50, and 99 % are faster than p99. It is unknown while all requests fail.',
   'cache hit rate':
     'The fraction of prompt tokens that workers found in their KV cache, and did not have to recompute. If responses do not report token usage, the rate comes from engine counters.',
   queue:
     'Requests queued in a gateway until a worker has a free slot or KV cache headroom, and requests queued inside an engine.',
   goodput:
     "The fraction of requests that completed within their model's service level objective (SLO). Configure the SLO under [slo].",
-  latency: 'The mean time that a request spends in the gateway queue, waiting for the first token, and decoding.',
+  latency:
+    'The mean time that a request spends in the gateway queue, waiting for the first token, and decoding. It is unknown if more than 5 % of the requests fail.',
   'cache misses':
     'Why prompt tokens missed the cache. New: no worker had seen them. Evicted: a full cache dropped them. Elsewhere: a different worker had them. Lost: their worker restarted or left.',
   'unstable prefix':

@@ -14,13 +14,14 @@ import { Requests } from './panels/requests';
 import { Tenants } from './panels/tenants';
 import { Workers } from './panels/workers';
 import { Zones } from './panels/zones';
-import { PAGES, type PageName } from './route';
+import { PAGES, type PageName, type Route } from './route';
 import type { Seek } from './timepanel';
 
 export class Pages {
   private readonly verdicts = new Verdicts();
   private readonly incidents = new Incidents();
   private readonly chartLegend = new ChartLegend();
+  private readonly requests = new Requests();
   private readonly events: Events;
   private readonly panels: Panel[] = [];
   private readonly content: Record<PageName, HTMLElement[]>;
@@ -59,12 +60,16 @@ export class Pages {
       convergence: [this.incidents.root, this.createCharts(MESH_CHARTS, seek), legend, mesh, events],
       workers: [this.register(new Workers())],
       tenants: [this.register(new Tenants())],
-      requests: [this.register(new Requests())],
+      requests: [this.register(this.requests)],
     };
   }
 
-  show(name: PageName): void {
-    if (this.root.dataset['page'] === name) return;
+  show({ page, request }: Route): void {
+    if (this.root.dataset['page'] !== page) this.switchTo(page);
+    if (page === 'requests') this.requests.showLinked(request ?? null);
+  }
+
+  private switchTo(name: PageName): void {
     this.root.dataset['page'] = name;
     this.page.replaceChildren(...this.content[name]);
     this.tabs.forEach((tab, index) => attr(tab, 'aria-current', PAGES[index] === name ? 'page' : null));
@@ -91,6 +96,7 @@ export class Pages {
       this.root.dataset['page'] === 'convergence' ? incidents.filter(({ is_about_mesh }) => is_about_mesh) : incidents;
     this.verdicts.draw(scene, this.incidents.root.isConnected ? listed : []);
     this.events.described = listed;
+    attr(this.root, 'data-verdict', scene.snapshot.verdict.word);
 
     attr(this.incidentBadge, 'hidden', incidents.length === 0 ? '' : null);
     attr(this.incidentBadge, 'data-word', colourOf(incidents));

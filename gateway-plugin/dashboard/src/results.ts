@@ -4,11 +4,20 @@ import type { ResultsView } from './snapshot';
 import { numeric, type Column } from './table';
 
 /** The failure rate at which gateways raise an incident. */
-const FAILURE_RATE_MIN = 0.05;
+export const FAILURE_RATE_MIN = 0.05;
 
 export const MISS_CAUSES = ['new', 'evicted', 'elsewhere', 'lost', 'unexpected'] as const;
 
 type Row = { results: ResultsView | null };
+
+/** Returns one of the rates in `results`, or `null` if the gateway has only just begun to count. */
+export function ifKnown(results: ResultsView, per_s: number): number | null {
+  return results.is_rate_unknown ? null : per_s;
+}
+
+export function requestRate(results: ResultsView): number | null {
+  return ifKnown(results, results.requests_per_s);
+}
 
 /** Returns the shared columns. `rateWindow` labels the period that the request and error rates cover. */
 export function resultColumns(rateWindow = '1 min'): Column<Row>[] {
@@ -17,7 +26,7 @@ export function resultColumns(rateWindow = '1 min'): Column<Row>[] {
   const isAlarm = ({ results }: Row): boolean => (results?.failed_ratio ?? 0) >= FAILURE_RATE_MIN;
 
   return [
-    { name: 'rate', label: 'Requests', note: rateWindow, ...statistic((results) => results.requests_per_s, rate) },
+    { name: 'rate', label: 'Requests', note: rateWindow, ...statistic(requestRate, rate) },
     {
       name: 'errors',
       label: 'Errors',

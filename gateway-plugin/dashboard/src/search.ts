@@ -18,14 +18,14 @@ export function stateOf({ state, up }: ListedWorker): string {
   return state ?? (up === null ? 'unknown' : up ? 'up' : 'down');
 }
 
-/** Searches a snapshot's workers by ID, address, zone and state, like the gateway does. An exact ID match comes first. */
+/** Searches a snapshot's workers by ID, address, model, zone and state, like the gateway does. An exact ID comes first. */
 export function searchSnapshot(snapshot: MeshSnapshot, text: string): SearchResult {
   const needle = text.toLowerCase();
-  const workers = snapshot.workers.filter((worker) =>
-    [worker.id, worker.url ?? '', worker.zone ?? '', stateOf(worker)].some((field) =>
-      field.toLowerCase().includes(needle),
-    ),
-  );
+  const workers = snapshot.workers.filter((worker) => {
+    const { id, url, pool, zone, slowness } = worker;
+    const fields = [id, url, pool, zone, stateOf(worker), slowness === null ? null : 'slower'];
+    return fields.some((field) => field?.toLowerCase().includes(needle));
+  });
   workers.sort((a, b) => Number(b.id === text) - Number(a.id === text));
   return { workers, matches: workers.length, unsearched: snapshot.workers_hidden };
 }

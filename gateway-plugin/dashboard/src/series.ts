@@ -24,7 +24,3 @@ export function timePoints(store: Store, from_ms: number, to_ms: number): Point[
 export function valuesAt(points: Point[], value: (entry: Entry) => number | null): (number | null)[] {
   return points.map(({ entry }) => (entry ? value(entry) : null));
 }
-
-export function sum(values: number[]): number {
-  return values.reduce((total, value) => total + value, 0);
-}

@@ -25,6 +25,12 @@ const GAP_MS = 3500;
 type Tables = Pick<MeshSnapshot, 'gateways' | 'workers' | 'tenants' | 'models'>;
 const NO_TABLES: Tables = { gateways: [], workers: [], tenants: [], models: [] };
 
+/** A snapshot, and the text that it was parsed from. */
+export interface Received {
+  snapshot: MeshSnapshot;
+  json: string;
+}
+
 export interface Entry {
   /** The snapshot without its tables. `Store.unpack` restores them. */
   snapshot: Omit<MeshSnapshot, keyof Tables>;
@@ -70,7 +76,7 @@ export class Store {
   push(received: MeshSnapshot, json?: string): PushResult {
     const previous = this.last();
     const source = sourceId(received);
-    const key = `${received.seq} ${received.t_ms} ${source}`;
+    const key = keyOf(received);
     const result = previous ? this.classify(previous, received, key) : 'added';
     if (result === 'repeated') return result;
 
@@ -101,6 +107,39 @@ export class Store {
     this.evictOldest();
     this.thinTables();
     return result;
+  }
+
+  /** Replaces the entry for `first` and all later ones with `snapshots`. Does nothing if there is no such entry. */
+  replaceFrom(first: MeshSnapshot, snapshots: Received[]): void {
+    const firstKey = keyOf(first);
+    const index = this.entries.findLastIndex(({ key }) => key === firstKey);
+    if (index < 0) return;
+
+    const removed = new Set(this.entries.splice(index));
+    for (const { tables, key } of removed) {
+      this.bytes -= tables.length;
+      this.keys.delete(key);
+    }
+    this.keyframes = this.keyframes.filter((entry) => !removed.has(entry));
+    this.thinnedCount = Math.min(this.thinnedCount, index);
+
+    // Return to the state after the last remaining entry.
+    const last = this.last();
+    this.ahead_ms = last ? last.t_ms - last.snapshot.t_ms : 0;
+    this.deriver = new Deriver();
+    if (last) this.deriver.next(this.unpack(last));
+
+    for (const { snapshot, json } of snapshots) this.push(snapshot, json);
+  }
+
+  /** Returns whether some entry describes the moment `t_ms`, which is not so before, after or in a gap. */
+  covers(t_ms: number): boolean {
+    const index = this.indexAt(t_ms);
+    const entry = this.entries[index];
+    if (!entry) return false;
+
+    const isFollowed = this.entries[index + 1]?.gap === false;
+    return Math.abs(t_ms - entry.t_ms) <= GAP_MS || (isFollowed && t_ms > entry.t_ms);
   }
 
   /** Determines how a snapshot relates to the previous entry. Sequence numbers start over when the source restarts. */
@@ -222,8 +261,12 @@ export class Store {
   }
 }
 
+function keyOf(snapshot: MeshSnapshot): string {
+  return `${snapshot.seq} ${snapshot.t_ms} ${sourceId(snapshot)}`;
+}
+
 /** Identifies one run of a source: a gateway with its replica ID, or a simulation's seed. */
-function sourceId(snapshot: MeshSnapshot): string {
+export function sourceId(snapshot: MeshSnapshot): string {
   return `${snapshot.source.viewer ?? ''} ${snapshot.source.seed ?? ''} ${snapshot.gateways.find(({ me }) => me)?.replica_id ?? ''}`;
 }
 

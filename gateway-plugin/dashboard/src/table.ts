@@ -9,7 +9,7 @@ export interface Column<Row> {
   note?: string;
   hint?: string;
   text(row: Row): string;
-  /** Whether the text is an ID, which must stay on one line. */
+  /** Whether the text is one ID, even if it contains spaces. */
   isId?: boolean;
   /** The length of a bar below the text, from 0 to 1, or `null` for no bar. */
   bar?(row: Row): number | null;

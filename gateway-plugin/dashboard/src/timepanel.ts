@@ -48,18 +48,21 @@ export abstract class TimePanel extends Panel {
     this.plot.append(this.cursorLine);
     this.body.append(this.plot);
 
-    // Capture the pointer, so that a drag continues outside the chart.
+    // A finger that moves is scrolling the page, so only a tap moves the cursor.
+    this.plot.addEventListener('click', (event) => this.seekToPointer(event));
+
+    // Capture the mouse, so that a drag continues outside the chart.
     this.plot.addEventListener('pointerdown', (event) => {
-      if (event.button !== 0) return;
+      if (event.button !== 0 || event.pointerType === 'touch') return;
       this.plot.setPointerCapture(event.pointerId);
       this.seekToPointer(event);
     });
     this.plot.addEventListener('pointermove', (event) => {
-      if (this.plot.hasPointerCapture(event.pointerId)) this.seekToPointer(event);
+      if (event.pointerType !== 'touch' && this.plot.hasPointerCapture(event.pointerId)) this.seekToPointer(event);
     });
   }
 
-  private seekToPointer(event: PointerEvent): void {
+  private seekToPointer(event: MouseEvent): void {
     if (!this.lastScene) return;
     const box = this.plot.getBoundingClientRect();
     const { left, right, from_ms, to_ms } = timeScale(this.lastScene, box.width);

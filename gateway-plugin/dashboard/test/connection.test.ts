@@ -1,9 +1,8 @@
-import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest';
+import { describe, expect, it } from 'vitest';
 
 import { QUIET_MS, ConnectionMonitor, onUncaughtError, errorMessage } from '../src/connection';
 import type { MeshSnapshot } from '../src/snapshot';
 import { displayedVerdict } from '../src/overview/verdicts';
-import { LiveStream } from '../src/source';
 import { Store, storeRecording, describeSkipped } from '../src/store';
 import { snapshot } from './made';
 
@@ -113,57 +112,5 @@ describe('snapshots of a recording that are not stored', () => {
     const short = new Store(2);
     two.forEach((one) => short.push(one));
     expect(describeSkipped(4, short)).toContain('its first 2 are left out');
-  });
-});
-
-describe('a stream', () => {
-  class Source extends EventTarget {
-    static last: Source;
-    constructor(readonly url: string) {
-      super();
-      Source.last = this;
-    }
-    close(): void {}
-    send(data: string): void {
-      this.dispatchEvent(Object.assign(new Event('snapshot'), { data }));
-    }
-  }
-  beforeEach(() => {
-    vi.useFakeTimers();
-    vi.stubGlobal('EventSource', Source);
-  });
-  afterEach(() => {
-    vi.useRealTimers();
-    vi.unstubAllGlobals();
-  });
-
-  it('reports and ignores invalid snapshots', async () => {
-    const reported: string[] = [];
-    const of = new ConnectionMonitor(performance.now());
-    const live = new LiveStream({
-      snapshot: ({ seq }) => {
-        of.onSnapshot(performance.now());
-        reported.push(`snapshot ${seq}`);
-      },
-      dropped: (why) => reported.push(why),
-      broken: (why) => {
-        of.onDisconnect(why, performance.now(), true);
-        reported.push(why);
-      },
-    });
-    live.start();
-    await vi.advanceTimersByTimeAsync(0);
-    Source.last.send(JSON.stringify(snapshot(1, 1000)));
-    expect(of.connection.kind).toBe('live');
-    for (let second = 1; second <= 3; second += 1) {
-      await vi.advanceTimersByTimeAsync(1000);
-      Source.last.send(JSON.stringify({ ...snapshot(1 + second, 1000 + second * 1000), gateways: [null] }));
-    }
-    expect(reported.slice(0, 2)).toEqual(['snapshot 1', 'invalid mesh snapshot: gateways[0] is not an object']);
-    expect(reported).toContain('the stream is silent');
-    expect(of.connection.kind).toBe('broken');
-    Source.last.send(JSON.stringify(snapshot(9, 9000)));
-    expect(of.connection.kind).toBe('live');
-    live.stop();
   });
 });

@@ -64,9 +64,9 @@ describe('a gateway', () => {
     for (const t_ms of [2000, 3000, 30_000, 31_000]) store.push(snapshot(t_ms, t_ms, [inCondition('a', 'lagging')]));
 
     expect(periods(store.entries, 'a').map(Object.values)).toEqual([
-      ['in_sync', 1000, 2000],
-      ['lagging', 2000, 3000],
-      ['lagging', 30_000, 31_000],
+      ['in_sync', 'converged', 1000, 2000],
+      ['lagging', 'converging', 2000, 3000],
+      ['lagging', 'converging', 30_000, 31_000],
     ]);
   });
 });

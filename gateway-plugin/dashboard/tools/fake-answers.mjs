@@ -70,13 +70,13 @@ export function results({ t, story: { shadow, outage } }, at) {
   };
 }
 
-const modelName = (at) => NAMES[at] ?? `model-${at + 1}`;
+export const modelName = (mesh, at) => mesh.naming.model?.(at) ?? NAMES[at] ?? `model-${at + 1}`;
 
 function model(mesh, at) {
   const workers = Math.ceil(mesh.workers.length / mesh.story.models);
   const waiting = Math.max(0, Math.round(6 * Math.sin(mesh.t / 7000)));
   return {
-    name: modelName(at),
+    name: modelName(mesh, at),
     workers,
     eligible_workers: mesh.story.outage ? 0 : workers,
     routing_mode: mesh.story.shadow ? 'shadow' : 'on',
@@ -102,8 +102,8 @@ function model(mesh, at) {
 function tenant(mesh, at) {
   const timestamp = at === 1 ? { cache_hit_ratio: 0.002, unstable_prefix: { ratio: 0.81, position_tokens: 64 } } : {};
   return {
-    name: KEYS[at] ?? `team-${at + 1}`,
-    model: modelName(at % mesh.story.models),
+    name: mesh.naming.tenant?.(at) ?? KEYS[at] ?? `team-${at + 1}`,
+    model: modelName(mesh, at % mesh.story.models),
     results: { ...results(mesh, 2 * at + 1), ...timestamp },
   };
 }
@@ -114,8 +114,8 @@ export function requests(mesh, order) {
     gateway: mesh.pieces[at % mesh.n].name,
     id: at === 1 ? '<img src=x>/?#' : `${order}-${mesh.seq}-${at}`,
     unix_ms: mesh.start_ms + mesh.t - 130 * at,
-    model: NAMES[0],
-    tenant: KEYS[at % 4] ?? null,
+    model: mesh.naming.model?.(at % 2) ?? NAMES[0],
+    tenant: mesh.naming.tenant?.(at % 4) ?? KEYS[at % 4] ?? null,
     worker: mesh.workers[at % mesh.workers.length].id,
     reason: 'cache',
     ending: at === 0 ? null : 'completed',

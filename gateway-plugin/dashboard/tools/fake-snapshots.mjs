@@ -2,7 +2,7 @@
 // partitioned from 20 to 40 s, a gateway restarts at 55 s, and a replica diverges at 70 s. With `outage`, all workers
 // of one model are down, and additional incidents stay open. `path(from, to)` can return the `rtt_us` and
 // `loss_permille` of a link. `naming` is a key of `NAMINGS`, and `zones` lists the names of zones.
-import { answers, describePartition, results } from './fake-answers.mjs';
+import { answers, describePartition, modelName, results } from './fake-answers.mjs';
 
 /** Seeded random numbers. */
 export function random(seed) {
@@ -20,8 +20,20 @@ const hex = (next, digits) => Array.from({ length: digits }, () => Math.floor(ne
 
 const podSuffix = (at) => hex(random(at), 5);
 
-/** Ways to name the gateways and workers. */
+/** Returns names of 45 characters that differ only at one position. */
+function differingAt(position) {
+  const name = (kind) => (at) => {
+    const text = `${kind}-customer-support-assistant-europe-production`.slice(0, 45);
+    return text.slice(0, position) + at.toString(36) + text.slice(position + 1);
+  };
+  return { gateway: name('gateway'), worker: name('worker'), model: name('model'), tenant: name('team') };
+}
+
+/** Ways to name the gateways and workers, and optionally the models and tenants. */
 const NAMINGS = {
+  start: differingAt(0),
+  middle: differingAt(22),
+  end: differingAt(44),
   short: { gateway: (at) => `gw-${at + 1}`, worker: (at) => `w${at}` },
   addresses: { gateway: (at) => `ip-10-0-11-${at + 20}.ec2.internal`, worker: (at) => `10.0.12.${at + 10}:8000` },
   pods: {
@@ -380,6 +392,7 @@ export class FakeMesh {
       id: worker.id,
       zone: this.zoneOf(at),
       url: `http://10.0.0.${at + 10}:8000`,
+      pool: modelName(this, at % this.story.models),
       up: true,
       capacity_tokens: at === 5 ? null : 180_000,
       capacity_source: at === 5 ? null : 'probed',

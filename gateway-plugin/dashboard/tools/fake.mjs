@@ -5,19 +5,22 @@ import { createServer } from 'node:http';
 import { extname, join, normalize } from 'node:path';
 import { parseArgs } from 'node:util';
 import { pathToFileURL } from 'node:url';
+import { gzipSync } from 'node:zlib';
 
 import { requests, results } from './fake-answers.mjs';
 import { FakeMesh, recorded } from './fake-snapshots.mjs';
 
 const POLICY =
   "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'; form-action 'none'";
+/** A gateway stores 20 minutes. */
+const HELD_MAX = 1200;
 const TYPES = {
   '.html': 'text/html; charset=utf-8',
   '.js': 'text/javascript',
   '.css': 'text/css',
   '.svg': 'image/svg+xml',
 };
-const dist = new URL('../dist/', import.meta.url).pathname;
+const dist = new URL('../server/dist/', import.meta.url).pathname;
 
 function asset(path, answer) {
   const name = normalize(path === '/' ? '/index.html' : path);
@@ -26,9 +29,10 @@ function asset(path, answer) {
   return answer
     .writeHead(200, {
       'content-type': TYPES[extname(file)] ?? 'application/octet-stream',
+      'content-encoding': 'gzip',
       'content-security-policy': POLICY,
     })
-    .end(readFileSync(file));
+    .end(gzipSync(readFileSync(file)));
 }
 
 const RANKS = {
@@ -49,9 +53,18 @@ function findWorkers(mesh, query) {
 
 function explain(id, answer) {
   if (id === 'unknown') return answer.writeHead(404).end('No gateway has this request.');
-  return answer
-    .writeHead(200, { 'content-type': 'text/plain' })
-    .end(`request ${id}\n\nworker  cached  cost\nw1      1600    52 ms\nw2      0       260 ms\n`);
+  const lines = [
+    'result     status 200, served in 350 ms, first token after 52 ms, 8 output tokens',
+    `received   ${id} at gw-1, 2027-01-09T15:04:05Z`,
+    '',
+    `request    ${id}, decided by gw-1 0.5 s ago`,
+    'reason     the worker has a useful part of the prompt cached, and the lowest score (cache_hit)',
+    'compared   WORKER    CACHED    QUEUED  UNCACHED   EVICTED     DELAY      BUSY     SCORE',
+    '           w1         1,600         0        26         0         0         0        26  selected',
+    '           w2             0         0     3,226         0         0         0     3,226',
+    '           all values in tokens. The lowest score wins.',
+  ];
+  return answer.writeHead(200, { 'content-type': 'text/plain' }).end(`${lines.join('\n')}\n`);
 }
 
 /** Returns a copy of a snapshot that keeps a stream alive without changing the page. */
@@ -70,15 +83,13 @@ export function serve({
   ...story
 } = {}) {
   const held = [...(snapshots ?? [])];
-  const listeners = new Set();
   const mesh = new FakeMesh({ gateways, workers, seed, start_ms: Date.now() - past * 1000, ...story });
   let isFrozen = snapshots !== undefined;
   const beat = () => {
     if (!isFrozen) mesh.step(1000);
     const snapshot = isFrozen ? repeated(held.at(-1)) : mesh.snapshot();
     held.push(snapshot);
-    if (held.length > 600) held.shift();
-    for (const send of listeners) send(snapshot);
+    if (held.length > HELD_MAX) held.shift();
   };
   if (!playback) for (let at = 0; at < past; at += 1) beat();
   const timer = playback ? undefined : setInterval(beat, every_ms);
@@ -93,24 +104,23 @@ export function serve({
         label: playback ? `seed ${seed}` : 'gw-1',
         package_version: '0.1.0',
       });
-    if (url.pathname === '/api/snapshot') return json(answer, playback ? recording.at(-1) : held.at(-1));
-    if (url.pathname === '/api/recording')
-      return answer
-        .writeHead(200, { 'content-type': 'application/jsonl' })
-        .end(recording.map((snapshot) => JSON.stringify(snapshot)).join('\n'));
+    const stored = playback ? recording : held;
+    const after = Number(url.searchParams.get('after') ?? -1);
+    if (url.pathname === '/api/snapshot') {
+      const last = stored.at(-1);
+      if (!last) return answer.writeHead(503).end();
+      return last.seq === after ? answer.writeHead(204).end() : json(answer, last);
+    }
+    if (url.pathname === '/api/recording') {
+      const lines = stored.filter(({ seq }) => seq > after).map((snapshot) => JSON.stringify(snapshot));
+      const headers = { 'content-type': 'application/jsonl', 'content-encoding': 'gzip' };
+      return answer.writeHead(200, headers).end(gzipSync(lines.join('\n'), { level: 4 }));
+    }
     if (url.pathname === '/api/workers') return json(answer, findWorkers(mesh, url.searchParams));
     if (url.pathname === '/api/requests') return json(answer, requests(mesh, url.searchParams.get('order')));
     if (url.pathname.startsWith('/api/requests/'))
       return explain(decodeURIComponent(url.pathname.split('/')[3]), answer);
-    if (url.pathname !== '/api/snapshots') return asset(url.pathname, answer);
-    answer.writeHead(200, { 'content-type': 'text/event-stream', 'cache-control': 'no-store' });
-    const send = (snapshot) =>
-      answer.write(`event: snapshot\nid: ${snapshot.seq}\ndata: ${JSON.stringify(snapshot)}\n\n`);
-    const after = url.searchParams.get('after');
-    held.filter((snapshot) => (after === null ? snapshot === held.at(-1) : snapshot.seq > Number(after))).forEach(send);
-    listeners.add(send);
-    request.on('close', () => listeners.delete(send));
-    return undefined;
+    return asset(url.pathname, answer);
   });
   return new Promise((resolve) =>
     server.listen(port, '127.0.0.1', () =>

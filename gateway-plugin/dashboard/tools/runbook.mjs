@@ -31,13 +31,15 @@ export function runbook() {
       // Only a build can emit files.
       if (this.environment.mode !== 'build') return 'export default "runbook.html"';
 
-      const style = this.emitFile({ type: 'asset', name: 'runbook.css', source: read('../src/runbook.css') });
+      for (const name of ['document.css', 'document.js'])
+        this.emitFile({ type: 'asset', name, source: read(`../src/${name}`) });
       const source = `<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width">
 <title>Covey runbook</title>
-<link rel="stylesheet" href="${basename(this.getFileName(style))}">
+<link rel="stylesheet" href="document.css">
+<script src="document.js"></script>
 ${markdown.parse(read('../../docs/runbook.md'))}`;
 
       const page = this.emitFile({ type: 'asset', name: 'runbook.html', source });

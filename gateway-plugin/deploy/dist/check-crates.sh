@@ -30,7 +30,7 @@ for crate in "${crates[@]}"; do
 done
 cargo clean --quiet "${crates[@]/#/--package=}"
 
-# Git ignores the dashboard's built page, so Cargo regards it as an uncommitted change.
+# `--allow-dirty` lets this check run before a commit.
 cargo publish --workspace --dry-run --locked --allow-dirty "$@"
 
 # Unlike `cargo publish`, this command keeps the packages.

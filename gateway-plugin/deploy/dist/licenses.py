@@ -77,7 +77,8 @@ def npm_packages():
             name = path.rpartition("node_modules/")[2]
             version = package["version"]
             source = f"https://www.npmjs.com/package/{name}/v/{version}"
-            yield Component(f"{name} {version}", package["license"], source, license_files(DASHBOARD / path))
+            license_file = DASHBOARD / f"server/dist/assets/{name}-license.txt"
+            yield Component(f"{name} {version}", package["license"], source, [license_file])
 
 
 def first_files(component, *alternatives):

@@ -39,7 +39,6 @@ if [ "${1:-}" = --debug ]; then
 fi
 
 cmp --silent smg.patch upstream/applied.patch || unpack
-make -C ../../.. dashboard > /dev/null 2>&1 || echo "the dashboard will be plain text: \`make dashboard\` shows why"
 
 # SMG declares a newer Rust version than it needs.
 cargo build --profile $profile --ignore-rust-version --target-dir "$target" "$@"

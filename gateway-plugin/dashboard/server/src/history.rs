@@ -27,6 +27,8 @@ const CLOSED: u64 = u64::MAX;
 /// The maximum number of consecutive idle snapshots to skip. The archive would mistake a gap of over 10 s for a clock
 /// jump.
 const SKIPPED_MAX: u64 = 8;
+/// A page counts as open for this many snapshots after it has polled.
+const POLLED_SNAPSHOTS: u32 = 4;
 
 #[derive(Debug, Default)]
 struct Snapshots {
@@ -38,6 +40,8 @@ struct Snapshots {
     is_pending: bool,
     /// The number of idle snapshots skipped between the archive's last entry and `latest`.
     skipped: u64,
+    /// For how many more snapshots the last poll counts.
+    polled_for: u32,
 }
 
 impl Snapshots {
@@ -86,7 +90,7 @@ impl History {
     pub fn push(&self, mut snapshot: MeshSnapshot, workers: Option<WorkerIndex>) {
         let seq = snapshot.seq;
         let should_archive =
-            !is_idle(&snapshot) || self.clients() > 0 || self.lock().skipped + 1 >= SKIPPED_MAX;
+            !is_idle(&snapshot) || self.is_watched() || self.lock().skipped + 1 >= SKIPPED_MAX;
 
         // Encoding is slow in a large mesh, so do it outside the lock.
         let encoded = should_archive.then(|| Encoded::new(&mut snapshot));
@@ -95,6 +99,7 @@ impl History {
         snapshots.latest = Some(Arc::new(snapshot));
         snapshots.skipped += u64::from(snapshots.is_pending);
         snapshots.is_pending = !should_archive;
+        snapshots.polled_for = snapshots.polled_for.saturating_sub(1);
         if let Some(encoded) = encoded {
             snapshots.store(encoded);
         }
@@ -141,10 +146,12 @@ impl History {
         Some(last.json("", ""))
     }
 
-    /// Returns all stored snapshots as JSON lines. Each is decompressed when it is read.
-    pub fn recording(&self) -> impl Iterator<Item = Bytes> + use<> {
+    /// Returns the stored snapshots after sequence number `seq` as JSON lines. Each is decompressed when it is read.
+    pub fn recording(&self, seq: u64) -> impl Iterator<Item = Bytes> + use<> {
         let all: Vec<_> = self.lock().complete_archive().all().cloned().collect();
-        all.into_iter().map(|snapshot| snapshot.json("", "\n"))
+        all.into_iter()
+            .filter(move |snapshot| snapshot.seq > seq)
+            .map(|snapshot| snapshot.json("", "\n"))
     }
 
     /// Returns the oldest stored snapshot after `seq`.
@@ -184,6 +191,17 @@ impl History {
     /// Ends all streams.
     pub fn close(&self) {
         self.newest.send_replace(CLOSED);
+    }
+
+    /// Records that a page has asked for the latest snapshot, and will keep doing so.
+    pub(crate) fn record_poll(&self) {
+        self.lock().polled_for = POLLED_SNAPSHOTS;
+    }
+
+    /// Returns whether a page is open, or a stream is being read.
+    #[must_use]
+    pub fn is_watched(&self) -> bool {
+        self.clients() > 0 || self.lock().polled_for > 0
     }
 
     /// Returns the number of readers.
@@ -301,7 +319,7 @@ mod tests {
         (1..=23).for_each(push);
         assert_eq!(history.latest().map(|it| it.seq), Some(23));
         let parse = |line: Bytes| serde_json::from_slice(&line).expect("a snapshot");
-        let stored: Vec<MeshSnapshot> = history.recording().map(parse).collect();
+        let stored: Vec<MeshSnapshot> = history.recording(0).map(parse).collect();
         assert!(stored.iter().map(|it| it.seq).eq([9, 12, 21, 23]));
         assert_eq!(stored[1].events.len(), 1);
         // Without this field, the page would show a gap.
@@ -317,6 +335,22 @@ mod tests {
         for seq in 24..=26 {
             assert_eq!(next(&mut reader).await, Some(seq));
         }
+    }
+
+    #[test]
+    fn an_open_page_gets_every_idle_snapshot_and_can_fetch_those_that_it_missed() {
+        let history = History::default();
+        history.record_poll();
+        for seq in 1..=6 {
+            let mut snapshot = snapshot(seq);
+            snapshot.verdict.state = Verdict::Converged;
+            history.push(snapshot, None);
+        }
+        assert!(!history.is_watched());
+
+        let parse = |line: Bytes| serde_json::from_slice::<MeshSnapshot>(&line).expect("JSON");
+        let seqs = history.recording(1).map(|line| parse(line).seq);
+        assert_eq!(Vec::from_iter(seqs), [2, 3, 4, 6]);
     }
 
     #[tokio::test]

@@ -5,9 +5,9 @@
 //! are in the folder above this crate.
 
 mod assets;
+mod gzip;
 mod history;
 mod routes;
 
-pub use assets::is_built;
 pub use history::{CLIENTS_MAX, History};
 pub use routes::{Info, Recording, plain_page, router, router_with_plain_page};

@@ -1,27 +1,26 @@
-//! The dashboard's HTTP routes: its static files, a plain text fallback, and the JSON API that supplies mesh snapshots.
+//! The dashboard's HTTP routes: its static files, a page without scripts, and the JSON API that supplies mesh snapshots.
 
-use std::convert::Infallible;
+use std::iter::once;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, REFRESH,
+    ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, REFRESH,
     X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use covey_status::WorkerOrder;
-use futures_util::stream;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::assets;
 use super::history::{CLIENTS_MAX, History};
+use super::{assets, gzip};
 
 /// The content security policy, which restricts pages to resources from the same origin.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
@@ -56,8 +55,8 @@ struct DashboardState {
 /// Returns the dashboard routes for a server without a gateway. The page shows `recording` if there is one, and
 /// otherwise the snapshots in `history`.
 pub fn router(info: Info, history: Arc<History>, recording: Option<Recording>) -> Router {
-    let plain =
-        get(async || plain_page("The text status is only available from a running gateway.\n"));
+    let status = "The text status is only available from a running gateway.\n";
+    let plain = get(async move |headers: HeaderMap| plain_page(status, &headers));
     router_with_plain_page(info, history, recording, plain)
 }
 
@@ -98,49 +97,66 @@ async fn add_security_headers(mut response: Response) -> Response {
 }
 
 async fn page(headers: HeaderMap) -> Response {
-    // The plain page describes how to build the dashboard.
-    if assets::is_built() {
-        assets::serve("index.html", &headers)
-    } else {
-        Redirect::to("/plain").into_response()
-    }
+    assets::serve("index.html", &headers)
 }
 
 async fn asset(Path(name): Path<String>, headers: HeaderMap) -> Response {
     assets::serve(&format!("assets/{name}"), &headers)
 }
 
-/// Returns `status` as a plain text page that browsers reload every two seconds. If this binary has no dashboard, the
-/// page also explains how to build it.
-pub fn plain_page(status: &str) -> Response {
-    let mut text = status.to_owned();
-    if !assets::is_built() {
-        text.push_str("\nThis binary does not include the dashboard. ");
-        text.push_str("To add it, install npm, run `make dashboard` and rebuild Covey.\n");
+/// Returns `status` as plain text. A browser, which `request` identifies by accepting HTML, instead gets a page that fits
+/// a phone and reloads every two seconds.
+pub fn plain_page(status: &str, request: &HeaderMap) -> Response {
+    let accepted = request.get(ACCEPT).and_then(|value| value.to_str().ok());
+    if !accepted.is_some_and(|types| types.contains("text/html")) {
+        return status.to_owned().into_response();
     }
 
-    ([(REFRESH, "2")], text).into_response()
+    let text = status.replace('&', "&amp;").replace('<', "&lt;");
+    let page = format!(
+        r#"<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width">
+<title>Covey status</title>
+<link rel="stylesheet" href="assets/document.css">
+<pre class="status">{text}</pre>
+"#
+    );
+    ([(CONTENT_TYPE, assets::HTML), (REFRESH, "2")], page).into_response()
 }
 
 async fn api_info(State(state): State<DashboardState>) -> Response {
     axum::Json(state.info).into_response()
 }
 
-/// Serves the latest snapshot as JSON.
-async fn api_snapshot(State(state): State<DashboardState>) -> Response {
+#[derive(Deserialize)]
+struct SnapshotsQuery {
+    /// The sequence number of the last snapshot that the client has.
+    after: Option<u64>,
+}
+
+/// Serves the latest snapshot as JSON, or status 204 if the client already has it.
+async fn api_snapshot(
+    State(state): State<DashboardState>,
+    Query(query): Query<SnapshotsQuery>,
+    headers: HeaderMap,
+) -> Response {
+    if let Some(seq) = query.after {
+        state.history.record_poll();
+        if state.history.latest().is_some_and(|last| last.seq == seq) {
+            return StatusCode::NO_CONTENT.into_response();
+        }
+    }
+
     match state.history.latest_json() {
-        Some(json) => ([(CONTENT_TYPE, "application/json")], json).into_response(),
+        Some(json) => gzip::respond(&headers, "application/json", once(json)),
         None => (
             StatusCode::SERVICE_UNAVAILABLE,
             "there is no snapshot yet: try again in a second\n",
         )
             .into_response(),
     }
-}
-
-#[derive(Deserialize)]
-struct SnapshotsQuery {
-    after: Option<u64>,
 }
 
 /// Streams snapshots as server-sent events, resuming after the last one that the client received.
@@ -204,12 +220,16 @@ async fn api_workers(
 }
 
 /// Serves the loaded recording, or else the stored history, as JSON lines.
-async fn api_recording(State(state): State<DashboardState>) -> Response {
-    let body = if let Some(recording) = state.recording {
-        Body::from(recording)
-    } else {
-        let lines = state.history.recording().map(Ok::<_, Infallible>);
-        Body::from_stream(stream::iter(lines))
-    };
-    ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
+async fn api_recording(
+    State(state): State<DashboardState>,
+    Query(query): Query<SnapshotsQuery>,
+    headers: HeaderMap,
+) -> Response {
+    const JSON_LINES: &str = "application/x-ndjson";
+
+    if let Some(recording) = state.recording {
+        return ([(CONTENT_TYPE, JSON_LINES)], recording).into_response();
+    }
+    let lines = state.history.recording(query.after.unwrap_or(0));
+    gzip::respond(&headers, JSON_LINES, lines)
 }

@@ -9,7 +9,7 @@ import { Panel, type Scene } from '../panel';
 import type { Condition } from '../snapshot';
 import type { Entry } from '../store';
 import type { Seek } from '../timepanel';
-import { conditionStyle, isMember, isSplit, lagOf, CONDITIONS, type GatewayHealth } from './health';
+import { colourOf, conditionStyle, isMember, isSplit, lagOf, CONDITIONS, type GatewayHealth } from './health';
 import { describeDelay, unlessSplit } from './measurements';
 
 /** How many rows are shown until the user asks for all. */
@@ -147,9 +147,9 @@ class GatewayRow {
 
   /** `onSeek` receives the position of a click in the history, from 0 to 1. */
   constructor(onSeek: (fraction: number) => void) {
-    this.history.addEventListener('pointerup', ({ clientX, button }) => {
+    this.history.addEventListener('click', ({ clientX }) => {
       const { left, width } = this.history.getBoundingClientRect();
-      if (button === 0) onSeek((clientX - left) / width);
+      onSeek((clientX - left) / width);
     });
   }
 
@@ -158,7 +158,7 @@ class GatewayRow {
     // While some gateways are unreachable, nobody is known to be in sync with the whole mesh.
     const isPartial = gateway.condition === 'in_sync' && isSplit(scene.entry.derived.health);
     const label = isPartial ? 'In sync on this side' : style.label;
-    attr(this.root, 'data-word', style.word);
+    attr(this.root, 'data-word', colourOf(gateway.condition, scene.snapshot.verdict.word));
     setIdentifier(this.name, gateway.name);
 
     const remarks = [gateway.name === scene.snapshot.source.viewer && 'this gateway', describeClock(gateway)];
@@ -172,9 +172,8 @@ class GatewayRow {
   }
 
   drawHistory(history: Period[], scene: Scene): void {
-    const bars = history.map(({ condition, from_ms, to_ms }) => {
-      const { label, word } = conditionStyle(condition);
-      const title = `${label} for ${duration(to_ms - from_ms)}`;
+    const bars = history.map(({ condition, word, from_ms, to_ms }) => {
+      const title = `${conditionStyle(condition).label} for ${duration(to_ms - from_ms)}`;
       const bar = el('span', { role: 'img', title, 'data-word': word });
       bar.style.left = `${windowPercent(from_ms, scene)}%`;
       bar.style.right = `${100 - windowPercent(to_ms, scene)}%`;
@@ -186,6 +185,8 @@ class GatewayRow {
 
 interface Period {
   condition: Condition;
+  /** The verdict whose colour the period has. */
+  word: string;
   from_ms: number;
   to_ms: number;
 }
@@ -195,13 +196,14 @@ export function periods(entries: Entry[], name: string): Period[] {
   const found: Period[] = [];
   let open: Period | undefined;
 
-  for (const { t_ms, gap, derived } of entries) {
+  for (const { t_ms, gap, derived, snapshot } of entries) {
     if (gap) open = undefined;
     if (open) open.to_ms = t_ms;
 
     const condition = derived.health.get(name)?.condition;
-    if (condition === open?.condition) continue;
-    open = condition && { condition, from_ms: t_ms, to_ms: t_ms };
+    const word = condition ? colourOf(condition, snapshot.verdict.word) : '';
+    if (open && condition === open.condition && word === open.word) continue;
+    open = condition && { condition, word, from_ms: t_ms, to_ms: t_ms };
     if (open) found.push(open);
   }
   return found;

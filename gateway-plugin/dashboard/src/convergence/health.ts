@@ -20,6 +20,12 @@ export function conditionStyle(condition: Condition): (typeof CONDITIONS)[Condit
   return CONDITIONS[Object.hasOwn(CONDITIONS, condition) ? condition : 'unknown'];
 }
 
+/** Returns the verdict whose colour a condition has. A gateway is never shown as worse than the mesh that it impairs. */
+export function colourOf(condition: Condition, meshVerdict: string): string {
+  const { word } = conditionStyle(condition);
+  return word === 'partitioned' && meshVerdict === 'degraded' ? meshVerdict : word;
+}
+
 /** Returns whether the mesh still expects a gateway in this condition. */
 export function isMember(condition: Condition): boolean {
   return condition !== 'left' && condition !== 'dropped';

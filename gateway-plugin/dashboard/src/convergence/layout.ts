@@ -39,8 +39,8 @@ export class MatrixLayout {
     this.zoneIndices = members.map(({ gateway }) => zones.indexOf(gateway.zone));
     this.hasZones = zones.some((zone) => zone !== undefined);
 
-    // The extra character allows for an ellipsis, which is twice as wide.
-    const labelWidth = CHAR_PX * (1 + Math.max(...members.map(({ label }) => label.length)));
+    // An ellipsis is as wide as two characters.
+    const labelWidth = CHAR_PX * (1 + Math.max(...members.map(({ label }) => label.replaceAll('…', '..').length)));
     const columnsWidth = widthMax - labelWidth - LABEL_GAP_PX - ZONE_COLUMN_GAP_PX * (zones.length - 1);
     this.cellWidth = Math.max(1, Math.min(CELL_MAX.width, Math.floor(columnsWidth / members.length)));
     this.cellHeight = Math.min(CELL_MAX.height, this.cellWidth, Math.floor(ROWS_HEIGHT_MAX_PX / members.length));

@@ -12,6 +12,8 @@ export const SLOW_RTT_BETWEEN_ZONES_MS = 400;
 /** The loss at which gateways raise an incident if it lasts. */
 export const LOSSY_RATIO = 0.02;
 const LABEL_CHARS_MAX = 14;
+/** The characters that a label keeps on each side of a position at which names differ. */
+const CONTEXT_CHARS = 3;
 
 /** The grades' labels, worst first. */
 export const GRADES = { down: 'Down', lossy: 'Lossy', slow: 'Slow', unknown: 'No report', healthy: 'Healthy' } as const;
@@ -55,11 +57,12 @@ export function topology(gateways: GatewayView[]): Topology {
       Number(isUnreachable(one)) - Number(isUnreachable(other)) ||
       compareNames(one.name, other.name),
   );
+  const labels = shortNames(present.map(({ name }) => name));
   const members = present.map((gateway, position) => ({
     gateway,
     index: gateways.indexOf(gateway),
     position,
-    label: shortName(gateway.name),
+    label: labels[position] ?? gateway.name,
   }));
 
   const links = members.flatMap((one) => members.slice(one.position + 1).map((other) => linkBetween(one, other)));
@@ -167,6 +170,26 @@ function compareLinks(one: Link, other: Link): number {
   const byRtt = Math.floor(other.rtt_ms ?? 0) - Math.floor(one.rtt_ms ?? 0);
   const byLoss = (other.loss ?? 0) - (one.loss ?? 0);
   return one.grade === 'slow' ? byRtt : byLoss || byRtt;
+}
+
+/** Shortens names so that they can still be told apart. */
+export function shortNames(names: string[]): string[] {
+  const labels = names.map(shortName);
+  if (new Set(labels).size === new Set(names).size) return labels;
+  return names.map((name) => (name.length <= LABEL_CHARS_MAX ? name : aroundDifferences(name, names)));
+}
+
+/** Keeps only the surroundings of the first position at which `name` differs from each of the other names. */
+function aroundDifferences(name: string, names: string[]): string {
+  const positions = names.filter((other) => other !== name).map((other) => commonPrefixLength(name, other));
+  const isKept = (index: number): boolean => positions.some((position) => Math.abs(position - index) <= CONTEXT_CHARS);
+  return name.replace(/./gs, (char, index: number) => (isKept(index) ? char : '…')).replace(/…+/g, '…');
+}
+
+function commonPrefixLength(one: string, other: string): number {
+  let length = 0;
+  while (length < one.length && one[length] === other[length]) length += 1;
+  return length;
 }
 
 /** Drops a host's domain, and then whole parts from the start of a long name, because pods differ at the end. */

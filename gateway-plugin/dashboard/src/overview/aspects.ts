@@ -1,7 +1,7 @@
 // Computes the five summary tiles ("aspects") for a model: goodput, latency, cache misses, headroom and cache sizing.
 import { count, duration, percent, pluralize, wholePercent } from '../format';
 import type { Term } from '../glossary';
-import { MISS_CAUSES } from '../results';
+import { MISS_CAUSES, ifKnown } from '../results';
 import type { ModelView, ResultsView } from '../snapshot';
 
 const FRACTIONS: Record<number, string> = { 0.25: '¼', 0.5: '½' };
@@ -77,7 +77,7 @@ function goodput(model: ModelView): Aspect {
 
 /** Splits the mean request duration into queueing, time to first token and decoding. */
 export function latency({ results: { time_ms }, queue }: ModelView): Aspect | string {
-  if (!time_ms) return 'No request has completed.';
+  if (!time_ms) return 'No request has completed, or too many have failed.';
 
   const total_ms = time_ms.queue + (time_ms.first_token ?? 0) + time_ms.decoding;
   const bar = (label: string, ms: number): Bar => ({
@@ -105,7 +105,7 @@ function cacheMisses({ results }: ModelView): Aspect | string {
   const note = prefix
     ? `Unstable prefix near token ${count(prefix.position_tokens)}: ${wholePercent(prefix.ratio)} of tokens miss.`
     : '';
-  return { value: count(Math.round(computed_tokens_per_s)), unit: 'prompt tokens/s', bars, note };
+  return { value: count(ifKnown(results, Math.round(computed_tokens_per_s))), unit: 'prompt tokens/s', bars, note };
 }
 
 /** Compares the workers needed with those available, and suggests one to remove if there are enough. */

@@ -7,6 +7,7 @@ import { legendKey } from '../legend';
 import { LinePlot, type LineSpec, type PlotSpec } from '../lineplot';
 import type { Scene } from '../panel';
 import { SYMBOLS, worstLevel } from '../panels/events';
+import { ifKnown, requestRate } from '../results';
 import { timePoints, valuesAt } from '../series';
 import type { EventView, ResultsView } from '../snapshot';
 import type { Entry } from '../store';
@@ -43,11 +44,14 @@ function outcomeLine(outcome: string, style: LineSpec): Line {
   return {
     ...style,
     isOptional: true,
-    value: ({ snapshot: { results } }) => (results.outcomes_per_s ? (results.outcomes_per_s[outcome] ?? 0) : null),
+    value: ({ snapshot: { results } }) =>
+      results.outcomes_per_s ? ifKnown(results, results.outcomes_per_s[outcome] ?? 0) : null,
   };
 }
 
-function describeFailures({ failed_ratio, top_error }: ResultsView): string {
+function describeOutcomes({ is_rate_unknown, failed_ratio, top_error }: ResultsView): string {
+  if (is_rate_unknown) return 'not known yet, because this gateway has just started';
+
   const parts = [];
   if (failed_ratio !== null) parts.push(`${percent(failed_ratio)} count as failed`);
   if (top_error) parts.push(`most common error: ${top_error}`);
@@ -64,7 +68,7 @@ export const CHARTS: ChartSpec[] = [
     formatTick: rate,
     softMax: 1,
     lines: [
-      { label: 'all', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.requests_per_s },
+      { label: 'all', colour: 0, fill: true, value: ({ snapshot }) => requestRate(snapshot.results) },
       outcomeLine('completed', { label: 'completed', colour: 2 }),
       outcomeLine('server_error', { label: 'server error', colour: 4 }),
       outcomeLine('client_error', { label: 'client error', colour: 1, dash: DASH }),
@@ -74,7 +78,7 @@ export const CHARTS: ChartSpec[] = [
       outcomeLine('rate_limited', { label: 'rate limited', colour: 1 }),
       outcomeLine('cancelled', { label: 'cancelled', colour: 0, dash: DASH }),
     ],
-    note: ({ snapshot }) => describeFailures(snapshot.results),
+    note: ({ snapshot }) => describeOutcomes(snapshot.results),
   },
   {
     id: 'output',
@@ -85,7 +89,12 @@ export const CHARTS: ChartSpec[] = [
     formatTick: rate,
     softMax: 10,
     lines: [
-      { label: 'generated', colour: 0, fill: true, value: ({ snapshot }) => snapshot.results.output_tokens_per_s },
+      {
+        label: 'generated',
+        colour: 0,
+        fill: true,
+        value: ({ snapshot: { results } }) => ifKnown(results, results.output_tokens_per_s),
+      },
     ],
   },
   {

@@ -1,11 +1,13 @@
-// Lists recent, slow or failed requests from all gateways, and explains the routing decision for a selected one.
+// Lists recent, slow or failed requests from all gateways, and explains a selected one.
 // Snapshots do not contain individual requests, so this page polls a live gateway.
-import { el, setRich, setText } from '../dom';
+import { el, setRich } from '../dom';
 import { count, duration, modelName, moment, wholePercent } from '../format';
 import { Panel, type Scene } from '../panel';
+import { updateRoute } from '../route';
 import type { FoundRequests, RequestView } from '../snapshot';
-import { fetchExplanation, fetchRequests } from '../source';
+import { fetchRequests } from '../source';
 import { Table, numeric, type Column } from '../table';
+import { Explanation } from './explanation';
 
 /** The polling interval. It is long because every poll makes the gateway query all its peers. */
 const POLL_MS = 5000;
@@ -50,16 +52,9 @@ export class Requests extends Panel {
     label: 'Requests',
     columns: COLUMNS,
     id: rowId,
-    onSelect: (request) => void this.explain(request.id, request),
+    onSelect: (request) => this.explain(request.id, request),
   });
-  private readonly title = el('h3', { id: 'request-title' });
-  private readonly text = el('pre', { class: 'scroll', tabindex: 0 });
-  private readonly details = el('section', {
-    class: 'selection',
-    tabindex: -1,
-    'aria-labelledby': 'request-title',
-    hidden: true,
-  });
+  private readonly explanation = new Explanation(() => this.close());
   private selectedId: string | null = null;
   private polled_ms = -Infinity;
 
@@ -67,21 +62,16 @@ export class Requests extends Panel {
     super(
       'requests',
       'Requests',
-      'Queued and routed requests from all gateways. Select a request to see why it was sent to its worker.',
+      'Requests from all gateways. Select one to see what its client got, and why it was sent to its worker.',
     );
 
-    const close = el('button', { type: 'button' }, 'Close');
-    this.details.append(el('header', {}, this.title, close), this.text);
-    this.body.append(el('div', { class: 'toolbar' }, this.order, this.input, this.note), this.details, this.table.root);
+    const toolbar = el('div', { class: 'toolbar' }, this.order, this.input, this.note);
+    this.body.append(toolbar, this.explanation.root, this.table.root);
 
-    close.addEventListener('click', () => this.close());
     this.order.addEventListener('change', () => void this.poll());
-    this.details.addEventListener('keydown', ({ key }) => {
-      if (key === 'Escape') this.close();
-    });
     this.input.addEventListener('keydown', ({ key }) => {
       const id = this.input.value.trim();
-      if (key === 'Enter' && id !== '') void this.explain(id, null);
+      if (key === 'Enter' && id !== '') this.explain(id, null);
     });
   }
 
@@ -91,9 +81,9 @@ export class Requests extends Panel {
     if (!cursor.live)
       return 'This page needs a live gateway, and the cursor is in the past. Select "live" above, or press L.';
 
-    // Polling pauses while an explanation is open, so that the selected row stays in the list.
-    if (connection.kind === 'live' && this.selectedId === null && performance.now() - this.polled_ms >= POLL_MS)
-      void this.poll();
+    // Polling pauses while a row is selected, so that it stays in the list.
+    const isPaused = this.table.highlightedButton() !== null;
+    if (connection.kind === 'live' && !isPaused && performance.now() - this.polled_ms >= POLL_MS) void this.poll();
     return null;
   }
 
@@ -108,16 +98,18 @@ export class Requests extends Panel {
   }
 
   /** Opens the explanation for a request. `row` is the table row to highlight, if the request was picked there. */
-  private async explain(id: string, row: RequestView | null): Promise<void> {
+  private explain(id: string, row: RequestView | null): void {
     this.selectedId = id;
     this.table.highlight(row && rowId(row));
-    setRich(this.title, `Request ${id}`);
-    setText(this.text, 'Querying the gateways.');
-    this.details.hidden = false;
-    this.details.focus();
+    updateRoute({ request: id });
+    void this.explanation.show(id);
+  }
 
-    const text = row?.worker === null ? describeUnrouted(row) : await fetchExplanation(id);
-    if (this.selectedId === id) setText(this.text, text);
+  /** Opens the explanation that the URL asks for, or closes it if the URL has no request. */
+  showLinked(id: string | null): void {
+    if (id === this.selectedId) return;
+    if (id === null) this.close();
+    else this.explain(id, null);
   }
 
   /** Closes the explanation, and returns the focus to where it was opened from. */
@@ -125,7 +117,8 @@ export class Requests extends Panel {
     (this.table.highlightedButton() ?? this.input).focus();
     this.table.highlight(null);
     this.selectedId = null;
-    this.details.hidden = true;
+    this.explanation.root.hidden = true;
+    updateRoute({ request: undefined });
   }
 }
 
@@ -143,11 +136,6 @@ function describeResult(request: RequestView): string {
   const { ending, worker, status, error } = request;
   const parts = [ending ?? (worker === null ? 'queued' : 'in flight'), hasFailed(request) && status, error];
   return parts.filter(Boolean).join(' ');
-}
-
-function describeUnrouted({ ending, status, error, queue_ms }: RequestView): string {
-  if (ending === null) return `This request had been queued for ${duration(queue_ms)}, and had no worker yet.`;
-  return `This request never reached a worker, so there is no routing decision.\nStatus: ${status ?? '–'}\nError: ${error ?? '–'}`;
 }
 
 function cacheHitRate({ cached_tokens, prompt_tokens }: RequestView): number | null {

@@ -3,7 +3,7 @@ import { el, setText } from '../dom';
 import { count, modelName, percent, wholePercent } from '../format';
 import { TERMS } from '../glossary';
 import { Panel, type Scene } from '../panel';
-import { MISS_CAUSES, resultColumns } from '../results';
+import { FAILURE_RATE_MIN, MISS_CAUSES, resultColumns } from '../results';
 import type { MeshSnapshot, TenantView } from '../snapshot';
 import { Table, numeric, type Column } from '../table';
 import { TOO_OLD, withTables } from '../tables';
@@ -30,6 +30,7 @@ const COLUMNS: Column<Row>[] = [
     note: '1 min',
     hint: "Requests rejected by this tenant's rate limits or quotas. These do not count as errors.",
     ...numeric(({ results }) => results.rate_limited_ratio, percent),
+    isAlarm: ({ results }) => (results.rate_limited_ratio ?? 0) >= FAILURE_RATE_MIN,
   },
   {
     name: 'causes',

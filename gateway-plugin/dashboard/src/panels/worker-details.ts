@@ -9,6 +9,7 @@ import { legendKey } from '../legend';
 import type { Scene } from '../panel';
 import { stateOf } from '../search';
 import type { CoverageView, ListedWorker, MeshSnapshot } from '../snapshot';
+import { ifKnown } from '../results';
 import { COVERAGE } from '../snapshot';
 import { theme } from '../theme';
 
@@ -173,8 +174,8 @@ function formatValues(worker: ListedWorker, scene: Scene): Record<keyof typeof L
     watermark: hasEvicted ? `${duration(evictionAge_ms)} without use` : null,
     cut: hasEvicted ? lastEviction(worker, scene) : null,
     capacity: worker.capacity_tokens === null ? 'unknown' : `${count(worker.capacity_tokens)} tokens${capacitySource}`,
-    computed: worker.results && `${count(worker.results.computed_tokens_per_s)} tokens/s`,
-    output: worker.results && `${count(worker.results.output_tokens_per_s)} tokens/s`,
+    computed: worker.results && `${count(ifKnown(worker.results, worker.results.computed_tokens_per_s))} tokens/s`,
+    output: worker.results && `${count(ifKnown(worker.results, worker.results.output_tokens_per_s))} tokens/s`,
     queued: `${count(worker.queued_tokens)} tokens`,
   };
 }

@@ -1,6 +1,6 @@
 // The workers page: a sortable table, a search across the whole fleet, and the selected worker's details.
 import { el, setText } from '../dom';
-import { count, pluralize, wholePercent } from '../format';
+import { count, modelName, pluralize, wholePercent } from '../format';
 import { Panel, type Scene } from '../panel';
 import { resultColumns } from '../results';
 import { LiveSearch, searchSnapshot, stateOf, type SearchResult } from '../search';
@@ -25,6 +25,7 @@ const RANKINGS: Record<string, string> = {
 /** What an operator scans. Everything else is in the worker's details. */
 const COLUMNS: Column<ListedWorker>[] = [
   { name: 'name', label: 'Worker', isId: true, text: ({ id }) => id },
+  { name: 'model', label: 'Model', isId: true, text: ({ pool }) => modelName(pool ?? '–') },
   { name: 'zone', label: 'Zone', isId: true, text: ({ zone }) => zone ?? '–' },
   { name: 'state', label: 'State', text: describeState, word: stateColour },
   ...resultColumns().filter(({ name }) => name !== 'p99'),
@@ -52,7 +53,7 @@ export class Workers extends Panel {
   protected override showsWhenEmpty = true;
   private readonly input = el('input', {
     type: 'search',
-    placeholder: 'Search by ID, address or state',
+    placeholder: 'Search by ID, model or state',
     'aria-label': 'Search for a worker; Enter opens the first one',
   });
   private readonly note = el('span', { class: 'quiet', role: 'status' });

@@ -60,11 +60,16 @@ export class Zones extends Panel {
   }
 
   protected paint(scene: Scene): string | null {
-    const { zones = [], spillover_ratio } = scene.snapshot;
+    const { zones = [], spillover_ratio, results } = scene.snapshot;
     if (zones.length === 0) return 'There are no zones.';
 
     const models = withTables(scene)?.snapshot.models ?? [];
-    this.table.draw(zones.map((zone) => ({ ...zone, needed_workers: neededWorkers(models, zone.name) })));
+    const rows = zones.map((zone) => ({
+      ...zone,
+      requests_per_s: results.is_rate_unknown ? null : zone.requests_per_s,
+      needed_workers: neededWorkers(models, zone.name),
+    }));
+    this.table.draw(rows);
     setText(this.legend, spillover_ratio === undefined ? '' : `${percent(spillover_ratio)} of all requests spill over`);
     return null;
   }

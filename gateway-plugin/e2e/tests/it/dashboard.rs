@@ -191,18 +191,12 @@ async fn a_page_can_only_load_files_from_this_port() {
         assert!(!policy.contains("unsafe"), "{path}: {policy}");
     }
     let html = alone.page("/").await;
-    assert_eq!(
-        html.to_lowercase().contains("<!doctype html>"),
-        covey_dashboard::is_built(),
-        "{html}"
-    );
-    // The SVG namespace is never fetched, and URLs in plain text load nothing.
+    assert!(html.starts_with("<!doctype html>"), "{html}");
+    // The SVG namespace is never fetched.
     let html = html.replace("http://www.w3.org/2000/svg", "");
-    let has_url = html.contains("http://") || html.contains("https://");
-    assert!(!(covey_dashboard::is_built() && has_url), "{html}");
-    assert_eq!(
-        html.contains("make dashboard"),
-        !covey_dashboard::is_built()
+    assert!(
+        !html.contains("http://") && !html.contains("https://"),
+        "{html}"
     );
     // The text includes names from peers, so browsers must not interpret it as markup.
     let plain = response_of(alone.admin_get("/plain")).await;

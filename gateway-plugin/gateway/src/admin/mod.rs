@@ -76,8 +76,8 @@ pub(crate) fn router(
         label: gateway.router().config().mesh.name.to_string(),
         package_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let plain =
-        get(move |state| serve_plain(state, render_status)).with_state(report_state.clone());
+    let plain = get(move |state, headers| serve_plain(state, headers, render_status))
+        .with_state(report_state.clone());
     let dashboard = covey_dashboard::router_with_plain_page(info, Arc::clone(history), None, plain);
 
     let router = Router::new()
@@ -172,9 +172,10 @@ async fn serve_metrics(
     ([(CONTENT_TYPE, content_type)], text).into_response()
 }
 
-/// Serves the text of `covey status`, for browsers without JavaScript and binaries without the dashboard.
+/// Serves the text of `covey status`, for browsers without JavaScript.
 async fn serve_plain(
     State((gateway, history)): State<(Arc<Gateway>, Arc<History>)>,
+    headers: HeaderMap,
     render_status: RenderStatus,
 ) -> Response {
     let status = gateway.status().await;
@@ -185,7 +186,7 @@ async fn serve_plain(
         render_status(&printable::printable_report(&report))
     });
     match rendering.await {
-        Ok(text) => covey_dashboard::plain_page(&text),
+        Ok(text) => covey_dashboard::plain_page(&text, &headers),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

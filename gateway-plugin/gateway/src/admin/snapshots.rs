@@ -60,7 +60,7 @@ async fn record_until_panic(gateway: &Arc<Gateway>, history: &Arc<History>) {
         let has_changed = recorded_state.as_ref() != Some(&state);
 
         // Poll on every tick while a dashboard is open, so that it shows changes promptly.
-        ticks_to_wait = if history.clients() > 0 || has_changed {
+        ticks_to_wait = if history.is_watched() || has_changed {
             1
         } else {
             ticks_until_change(&status)

@@ -160,12 +160,7 @@ async def dashboard(lab, report):
     report.target(snapshot["results"]["output_tokens_per_s"] > 0, "the dashboard shows token usage")
 
     page = await lab.get(f"http://{viewer.admin_address}/")
-    if "<html" in page:
-        report.target(True, "the page is served")
-    else:
-        report.target(
-            all(name in page for name in sent), "the text page lists all instances (built without `make dashboard`)"
-        )
+    report.target("<html" in page, "the page is served")
 
     metrics = await lab.get(f"http://{viewer.admin_address}/metrics")
     report.target(

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use covey_dashboard::{History, Info, is_built, router};
+use covey_dashboard::{History, Info, router};
 use covey_status::MeshSnapshot;
 use covey_status::recording::{InvalidLine, Line};
 use covey_worker::http::shutdown_signal;
@@ -119,11 +119,6 @@ pub(super) async fn serve(listener: TcpListener, recording: Recording) -> Result
     if recording.is_full() {
         print_stderr(
             "The recording is full and may not cover the whole run. For a simulated run, use a larger --every.",
-        );
-    }
-    if !is_built() {
-        print_stderr(
-            "This build does not include the dashboard. To add it, install npm, run `make dashboard` and build again.",
         );
     }
 

@@ -14,6 +14,7 @@ mod estimates;
 mod eviction;
 mod faults;
 mod features;
+mod figures;
 mod fleet;
 mod hybrid;
 mod installation;
@@ -70,6 +71,8 @@ enum Part {
     Estimates,
     /// [`launch_modes`]: several API servers, and no prefix caching.
     Modes,
+    /// The dashboard's [`figures`] in a browser. Runs only if it is named.
+    Figures,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,6 +135,9 @@ async fn gateways_and_real_engines_agree() {
     if parts.contains(&Part::Modes) {
         launch_modes::check(&mut report, &installation).await;
     }
+    if parts.contains(&Part::Figures) {
+        figures::check(&mut report, &installation).await;
+    }
     assert!(report.finish(), "a target is missed: see the table");
 }
 
@@ -142,6 +148,9 @@ fn selected_parts(kind: Kind, args: &str) -> Vec<Part> {
         all.extend([Part::Prefill, Part::Fleet, Part::Rolling, Part::Admission]);
         all.extend([Part::Window, Part::Recurrent, Part::Host, Part::Calibrate]);
         all.extend([Part::Adapters, Part::Quota, Part::Estimates, Part::Modes]);
+    }
+    if !args.trim().is_empty() {
+        all.push(Part::Figures);
     }
     let names: Vec<String> = all.iter().map(Part::to_string).collect();
     let find = |name: &str| match names.iter().position(|known| known == name) {
