@@ -4,7 +4,7 @@
 //! A gateway loses coverage when it takes a large step to another side's mesh time. The checker knows where each time
 //! came from, and who has had it since. It gives the other side the benefit of every doubt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 
@@ -27,7 +27,8 @@ type Gateway = usize;
 struct Origin {
     offset_ms: i64,
     started_us: u64,
-    is_from_file: bool,
+    /// Whether a gateway that started from a state file has had this time, and may defend it to keep the file's coverage.
+    has_file: bool,
     /// When two gateways first had this time.
     first_shared_us: Option<u64>,
 }
@@ -39,7 +40,7 @@ impl Origin {
 
     /// Returns the highest age that this time can claim.
     const fn age_us(&self, now_us: u64) -> u64 {
-        let head_start_us = if self.is_from_file { ESTABLISHED_US } else { 0 };
+        let head_start_us = if self.has_file { ESTABLISHED_US } else { 0 };
         now_us - self.started_us + head_start_us
     }
 
@@ -69,6 +70,8 @@ pub(crate) struct Sighting {
 pub(crate) struct Times {
     origins: Vec<Origin>,
     tenures: BTreeMap<Gateway, Tenure>,
+    /// The gateways whose current process started from a state file.
+    restored: BTreeSet<Gateway>,
 }
 
 impl Times {
@@ -77,10 +80,16 @@ impl Times {
         self.origins.push(Origin {
             offset_ms,
             started_us: now_us,
-            is_from_file: has_file,
+            has_file,
             first_shared_us: None,
         });
         self.begin_tenure(now_us, gateway);
+
+        if has_file {
+            self.restored.insert(gateway);
+        } else {
+            self.restored.remove(&gateway);
+        }
     }
 
     /// Records the time of a process that was resumed from a snapshot, and may have any history.
@@ -88,19 +97,19 @@ impl Times {
         self.origins.push(Origin {
             offset_ms,
             started_us: 0,
-            is_from_file: true,
+            has_file: true,
             first_shared_us: Some(0),
         });
         self.begin_tenure(now_us, gateway);
     }
 
-    fn begin_tenure(&mut self, now_us: u64, gateway: Gateway) -> Option<Tenure> {
+    fn begin_tenure(&mut self, now_us: u64, gateway: Gateway) {
         let tenure = Tenure {
             since_us: now_us,
             shared_since_us: None,
             is_established: false,
         };
-        self.tenures.insert(gateway, tenure)
+        self.tenures.insert(gateway, tenure);
     }
 
     /// Records which gateways share a time.
@@ -136,7 +145,25 @@ impl Times {
         offset_ms: i64,
         step_ms: i64,
     ) -> Option<Violation> {
-        let tenure = self.begin_tenure(now_us, gateway)?;
+        let violation = self.judge_step(now_us, gateway, offset_ms, step_ms);
+        self.begin_tenure(now_us, gateway);
+
+        if self.restored.contains(&gateway) {
+            for origin in &mut self.origins {
+                origin.has_file |= origin.matches(offset_ms);
+            }
+        }
+        violation
+    }
+
+    fn judge_step(
+        &self,
+        now_us: u64,
+        gateway: Gateway,
+        offset_ms: i64,
+        step_ms: i64,
+    ) -> Option<Violation> {
+        let tenure = self.tenures.get(&gateway)?;
         let origins = self
             .origins
             .iter()
@@ -162,5 +189,27 @@ impl Times {
         let message =
             format!("gw-{gateway} stepped its time by {step_ms} ms, although {objection}");
         Some(Violation::new("I24", message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lets gw-0 keep its time for 20 s, and then step to the young time of gw-1, which gw-2 has adopted.
+    fn step_to_young_time(has_adopter_file: bool) -> Option<Violation> {
+        let mut times = Times::default();
+        times.start(0, 0, 0, false);
+        times.start(19_000_000, 1, 10_000, false);
+        times.start(19_000_000, 2, 0, has_adopter_file);
+
+        assert!(times.step(19_500_000, 2, 10_000, 10_000).is_none());
+        times.step(20_000_000, 0, 10_000, 10_000)
+    }
+
+    #[test]
+    fn a_young_time_may_win_only_for_the_sake_of_a_state_file() {
+        assert!(step_to_young_time(false).is_some());
+        assert!(step_to_young_time(true).is_none());
     }
 }
