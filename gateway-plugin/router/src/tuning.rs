@@ -173,7 +173,7 @@ impl Tuning {
         request_tokens: 128.0,
         moved_weight: 6.0,
         busy_weight: 1.0,
-        avoidable_wait_weight: 7.0,
+        avoidable_wait_weight: 2.0,
         repaying_factor: 1.0,
         tokens_per_sample: 1_024,
         short_samples_max: 8,
