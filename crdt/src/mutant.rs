@@ -4,7 +4,7 @@
 //! as `false`.** It compiles to that without the `mutants` feature, which release builds of the gateway refuse.
 //!
 //! `make mutants` activates one mutant at a time, and expects a simulation to fail. This shows that the checks would
-//! notice if the rule at that place were broken. `sim/src/check/mutant.rs` lists the mutants and what exposes each.
+//! notice if the rule at that place were broken. `sim/src/search/mutant.rs` lists the mutants and what exposes each.
 
 use std::cell::Cell;
 

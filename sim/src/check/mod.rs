@@ -1,15 +1,9 @@
-//! Correctness checking for simulated runs.
+//! The rules by which a run is judged.
 //!
-//! [`invariants`] compares the gateways with the reference model in [`oracle`]. [`swarm`] runs many random scenarios in
-//! search of a violation, and [`shrink`] reduces a failing scenario to a small one. [`mutant`] lists the deliberate
-//! bugs that test the checkers themselves.
+//! [`invariants`] compares the gateways with the reference model in [`oracle`]. [`coverage_counters`] names the situations
+//! that a test campaign has to reach, and [`trace`] explains a failure.
 
-pub mod convergence_times;
 pub mod coverage_counters;
 pub mod invariants;
-pub mod mutant;
-pub mod mutant_search;
 pub mod oracle;
-pub mod shrink;
-pub mod swarm;
 pub mod trace;

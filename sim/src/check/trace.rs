@@ -3,6 +3,7 @@
 //! A trace holds the most recent events, each with a link to the event that caused it. It can explain a failure, or
 //! show where two runs diverge. Events are only formatted if the run has a [`Tracer`].
 
+use std::any::Any;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
@@ -77,6 +78,14 @@ pub trait Tracer: Send {
 #[must_use]
 pub fn node_name(node: usize) -> String {
     format!("gw-{node}")
+}
+
+/// Extracts the message from a panic payload.
+#[must_use]
+pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<&str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("a panic without a message")
 }
 
 /// Returns the plan's hash as 16 hex digits.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::convergence::Convergence;
 use super::mesh_results::{MeshPeriod, MeshResults, MeshSample};
-use crate::kernel::network::Congestion;
+use crate::network::Congestion;
 use crate::world::{WireBytes, World};
 
 const FIRST_SAMPLE_INTERVAL_US: u64 = 250_000;

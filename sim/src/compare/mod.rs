@@ -1,7 +1,5 @@
 //! Benchmarks routing methods against each other in one scenario, and finds the fleet size that each method needs.
 
-mod active_blocks;
-mod baseline;
 mod check_results;
 mod convergence;
 mod engine_metrics;
@@ -9,10 +7,7 @@ mod history;
 mod measure;
 mod mesh_observer;
 mod mesh_results;
-mod method;
-mod prefix_lru;
 mod results;
-mod rules;
 mod run;
 mod scaling_results;
 mod search;
@@ -21,13 +16,11 @@ mod sizing;
 mod statistics;
 mod workload_swarm;
 
-pub(crate) use baseline::{BaselineRouter, Candidate};
+pub use crate::scenario::Method;
 pub use check_results::CheckResults;
 pub use engine_metrics::EngineMetrics;
 pub use measure::{InvariantError, SETTLING_S_MAX, measure, replay};
 pub use mesh_results::{MeshPeriod, MeshResults, MeshSample};
-pub use method::Method;
-pub use prefix_lru::PrefixLru;
 pub use results::{
     FaultResults, GatewayCost, GroupResults, Period, Results, Unsettled, WorkloadResults,
 };

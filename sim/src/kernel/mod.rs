@@ -1,11 +1,9 @@
-//! Building blocks for deterministic discrete-event simulation: clocks, the event queue, random number generators and a
-//! virtual network.
+//! Building blocks for deterministic discrete-event simulation: clocks, the event queue and random number generators.
 //!
 //! Nothing here reads real time or system randomness, so the same seed always produces the same run.
 
 pub(crate) mod clock;
 mod event_queue;
-pub mod network;
 mod random;
 
 pub(crate) use clock::Clock;

@@ -4,6 +4,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Cut, PathOverride};
 
+/// A gateway or a worker, identified by index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Process {
+    /// A gateway.
+    Gateway(usize),
+    /// A worker's engine.
+    Worker(usize),
+}
+
 /// What goes wrong between a gateway and a worker whose engine keeps running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathFault {

@@ -10,14 +10,16 @@
 //! `serde(rename)`. A Rust name can change freely, but a key cannot, and a new field needs a default.
 
 mod autoscaler;
-mod check;
+mod checks;
 mod cut;
 mod draw;
 mod fault;
 pub mod file;
 mod links;
+mod method;
 pub mod presets;
 mod serving;
+mod validate;
 mod zone;
 
 use std::collections::BTreeSet;
@@ -30,12 +32,15 @@ use crate::workload::Traffic;
 use covey_engine::Group;
 
 pub use autoscaler::{AutoscalerPlan, ScalingMetric};
-pub use check::InvalidPlan;
+pub use checks::Checks;
+pub(crate) use checks::{AGREEMENT_US, PENDING_NUMBERS};
 pub(crate) use cut::has_node;
 pub use cut::{Cut, Span};
-pub use fault::{Event, Fault, PathFault};
+pub use fault::{Event, Fault, PathFault, Process};
 pub use links::{LinkPlan, MILLION, NetworkPlan, PathOverride, SendQueuePlan};
+pub use method::Method;
 pub use serving::{DescriptionPlan, EnginePlan, Serving, WorkerGroup, WorkerRole};
+pub use validate::InvalidPlan;
 pub use zone::Zone;
 
 /// A gateway that stalls periodically.

@@ -7,7 +7,7 @@ use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
 use super::{AutoscalerPlan, CachePlan, Zone};
-use crate::compare::Method;
+use crate::scenario::Method;
 use crate::workload::{ClientPlan, MODEL, Source};
 
 /// The smallest block size. A simulated block's first two tokens encode its ID.

@@ -7,7 +7,7 @@ use covey_mesh::node::Node;
 
 use super::{Outcome, Served, World};
 use crate::check::oracle::Oracle;
-use crate::check::swarm::panic_text;
+use crate::check::trace::panic_text;
 use crate::scenario::Plan;
 
 impl World {

@@ -17,9 +17,9 @@ use covey_mesh::status::Phase;
 use covey_mesh::time::millis;
 use covey_status::out_of_sync_reason;
 
+use super::Checks;
 use super::World;
 use super::event::Event;
-use super::outcome::Checks;
 use super::slot::Slot;
 use crate::check::invariants::{self, NodeState, Violation};
 
@@ -326,8 +326,7 @@ impl World {
         let mut queries = self.truth.queries();
         queries.extend(self.recent_queries());
         if let Some(feeds) = &mut self.feeds {
-            queries
-                .extend((0..4).map(|_| (crate::world::caches::keyspace(), feeds.lookup_chain())));
+            queries.extend((0..4).map(|_| (crate::caches::keyspace(), feeds.lookup_chain())));
         }
 
         for (slot_index, state) in nodes.iter().zip(states) {

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::feeds::SubscriberSignal;
 use super::serving::signal::Signal;
-use crate::kernel::network::{Frame, Route};
+use crate::network::{Frame, Route};
 use crate::scenario::Cut;
 
 /// The multiplier for Fibonacci hashing: 2^64 divided by the golden ratio.

@@ -6,7 +6,7 @@
 use super::checks::{CHECK_US, FULL_CHECK_US};
 use super::propagation::Propagation;
 use super::{Checks, World};
-use crate::kernel::network::Congestion;
+use crate::network::Congestion;
 
 const TRACKED: &str = "propagation should be tracked before it is read";
 

@@ -17,7 +17,6 @@
 
 mod access;
 mod bound;
-pub mod caches;
 mod checks;
 mod convergence;
 mod delays;
@@ -60,10 +59,10 @@ use covey_mesh::input::{Input, Member, MonoTime};
 use crate::check::invariants::i24_times::Times;
 use crate::check::invariants::{Bounds, Violation};
 use crate::check::oracle::Oracle;
-use crate::compare::Method;
 use crate::kernel::Random;
-use crate::kernel::network::Network;
 use crate::kernel::{Clock, EventQueue};
+use crate::network::Network;
+use crate::scenario::Method;
 use crate::scenario::{Fault, FeedPlan, Plan};
 use checks::{CHECK_US, FULL_CHECK_US};
 use event::{Event, FollowUp};
@@ -79,12 +78,11 @@ use wire::WireMeter;
 use worker_ids::WorkerIds;
 use workers::Engine;
 
+pub use crate::scenario::{Checks, Process};
 pub use bound::CONVERGE_MS;
 pub(crate) use delays::Delays;
-pub use outcome::{
-    Checks, Outcome, Process, RunOptions, ScalingSample, Served, TaskEnd, TaskOutcome, TrueOrigin,
-};
 pub(crate) use outcome::{GroupGauges, WorkloadGauges};
+pub use outcome::{Outcome, RunOptions, ScalingSample, Served, TaskEnd, TaskOutcome, TrueOrigin};
 pub use replication_counters::{RepairCounters, ReplicationCounters};
 pub use snapshot::WorldSnapshot;
 pub use wire::WireBytes;

@@ -5,23 +5,8 @@ use std::collections::BTreeMap;
 use super::ReplicationCounters;
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
+use crate::scenario::{Checks, Process};
 use crate::workload::RequestRole;
-
-/// How thoroughly invariants are checked. Expanding a replica lists all its blocks, which is expensive.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Checks {
-    /// Disables all checks and their bookkeeping. Used for benchmarks.
-    #[serde(skip)]
-    Off,
-    /// Compares digests only. For replicas that are too large to expand.
-    Digests,
-    /// Expands replicas once, after convergence.
-    AtEnd,
-    /// Also expands replicas during the run: one per second in a protocol test, and ever more rarely in a benchmark.
-    #[default]
-    Full,
-}
 
 /// Options for observing a run. They do not affect the simulated system's behaviour.
 #[derive(Default)]
@@ -32,15 +17,6 @@ pub struct RunOptions {
     pub checks: Checks,
     /// Stops the run at this time on the [scenario file's timeline](super::World::timeline_start_us).
     pub until_us: Option<u64>,
-}
-
-/// A gateway or a worker, identified by index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Process {
-    /// A gateway.
-    Gateway(usize),
-    /// A worker's engine.
-    Worker(usize),
 }
 
 /// The state of a workload at one point in time.

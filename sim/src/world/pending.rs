@@ -14,8 +14,9 @@ use covey_mesh::limits::{PENDING_HASHES_MAX, PENDING_HASHES_PER_WORKER_MAX};
 
 use super::slot::Slot;
 use super::{Checks, World};
-use crate::check::invariants::{LocalPending, PENDING_NUMBERS, PendingSet};
+use crate::check::invariants::{LocalPending, PendingSet};
 use crate::kernel::Random;
+use crate::scenario::PENDING_NUMBERS;
 
 /// The probability that a change is a burst, before dividing by the number of gateways.
 const BURST_CHANCE: f64 = 0.2;

@@ -13,10 +13,10 @@ use covey_mesh::host::Host;
 use covey_mesh::input::{Input, Link, Load, Local, MonoTime};
 use covey_mesh::node::{Node, NodeConfig};
 
+use super::Checks;
 use super::World;
 use super::event::{Event, FollowUp};
 use super::links::CLOSE_US;
-use super::outcome::Checks;
 use super::slot::MachineSnapshot;
 use crate::check::invariants::i22_removals::WorkerList;
 use crate::check::invariants::{HighWater, PeerPending, ReadIndex};

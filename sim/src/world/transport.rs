@@ -11,7 +11,7 @@ use covey_mesh::limits::WIRE_VERSION;
 
 use super::event::Event;
 use super::{Checks, World};
-use crate::kernel::network::{Frame, Route, Sent};
+use crate::network::{Frame, Route, Sent};
 
 /// A wire version that no gateway can parse.
 const NEWER_VERSION: u16 = WIRE_VERSION + 1;

@@ -102,7 +102,7 @@ impl World {
         if let Some(feeds) = &mut self.feeds
             && placement.chain.len().is_multiple_of(3)
         {
-            placement.keyspace = crate::world::caches::keyspace();
+            placement.keyspace = crate::caches::keyspace();
             placement.chain = feeds.random_chain().into();
         }
 

@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use covey_engine::BLOCK_TOKENS;
-use covey_simulator::compare::PrefixLru;
+use covey_simulator::baselines::PrefixLru;
 use covey_worker::http::chat_job;
 
 use crate::client::{Chat, RequestFormat};

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use covey_simulator::check::swarm::{Batch, CHECKED_SEEDS, run_traced, swarm, swarm_by};
 use covey_simulator::scenario::Plan;
+use covey_simulator::search::swarm::{Batch, CHECKED_SEEDS, run_traced, swarm, swarm_by};
 use covey_simulator::world::{Outcome, run};
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use covey_simulator::check::swarm::swarm;
 use covey_simulator::compare::{Results, compare};
 use covey_simulator::scenario::file::{Overrides, START_MS, Scenario, Setting};
+use covey_simulator::search::swarm::swarm;
 use covey_simulator::world::{Checks, Process, RunOptions, Served, World};
 
 /// Two zones that are 100 ms apart. All workers are in `far`, and all clients in `near`.

@@ -30,7 +30,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use covey_command_line::{COULD_NOT_RUN, exit_code};
-use covey_simulator::check::mutant::{COMPILED_IN, MUTANTS, Mutant};
+use covey_simulator::search::mutant::{COMPILED_IN, MUTANTS, Mutant};
 use covey_status::text::escape;
 use serde::Serialize;
 use serde_json::{Value, json};

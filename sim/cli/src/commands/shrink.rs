@@ -10,10 +10,10 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Args;
 use covey_simulator::check::invariants::Violation;
-use covey_simulator::check::shrink::{self as search, Progress, Shrunk};
-use covey_simulator::check::swarm::without_panic_messages;
 use covey_simulator::scenario::Plan;
 use covey_simulator::scenario::file::{Overrides, to_toml};
+use covey_simulator::search::shrink::{self as search, Progress, Shrunk};
+use covey_simulator::search::swarm::without_panic_messages;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::scenario_args::ScenarioArgs;

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use covey_simulator::check::mutant_search::{HEADER, MutantSearch, search_all};
-use covey_simulator::check::swarm::{
-    Batch, DETERMINISM_CHECK_INTERVAL, Report, run_traced, swarm_by,
-};
 use covey_simulator::compare::{RandomScenario, Twin};
 use covey_simulator::scenario::file::quantity::duration;
+use covey_simulator::search::mutant_search::{HEADER, MutantSearch, search_all};
+use covey_simulator::search::swarm::{
+    Batch, DETERMINISM_CHECK_INTERVAL, Report, run_traced, swarm_by,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 

@@ -9,9 +9,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
-use covey_simulator::check::swarm::Batch;
 use covey_simulator::compare::{Gap, RandomScenario, Twin, TwinRun};
 use covey_simulator::scenario::file::{Description, Overrides};
+use covey_simulator::search::swarm::Batch;
 use rayon::prelude::*;
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! I19: within [`AGREEMENT_US`] after a fault, the gateways agree again on the workers and on each tenant's usage.
+//! I19: within [`AGREEMENT_US`](crate::scenario::AGREEMENT_US) after a fault, the gateways agree again on the workers and on each tenant's usage.
 
 use std::time::Duration;
 
@@ -7,10 +7,7 @@ use covey_router::workers::{Description, Worker};
 
 use super::Violation;
 
-/// The time after a fault within which the gateways must agree, as the protocol page promises.
-pub(crate) const AGREEMENT_US: u64 = 10_000_000;
-
-/// The state that a worker has been in for at least [`AGREEMENT_US`].
+/// The state that a worker has been in for at least [`AGREEMENT_US`](crate::scenario::AGREEMENT_US).
 pub(crate) struct WorkerState {
     pub(crate) is_down: bool,
     /// The value that identifies the engine process. If the engine reports none, [`super::i16_restarts`] applies.

@@ -14,7 +14,7 @@ use covey_crdt::replica::ExpandedFeed;
 use covey_crdt::stored::StoredKey;
 
 use super::{NodeState, Violation};
-use crate::world::caches::{Cache, LaneBlock};
+use crate::caches::{Cache, LaneBlock};
 
 /// A subscriber's claim to know exactly what a worker caches.
 #[derive(Clone, Debug)]
@@ -177,10 +177,10 @@ mod tests {
     use covey_crdt::stored::Generation;
 
     use super::*;
+    use crate::caches::keyspace;
     use crate::check::invariants::fixture;
     use crate::kernel::Random;
     use crate::scenario::CachePlan;
-    use crate::world::caches::keyspace;
 
     fn engine() -> Cache {
         let mut cache = Cache::new(1, &CachePlan::default(), 30, 100);

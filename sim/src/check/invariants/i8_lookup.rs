@@ -19,7 +19,7 @@ use covey_router::index::{Index, IndexSnapshot, IndexWriter};
 use covey_router::workers::Fleet;
 
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
-use crate::world::caches::Prompt;
+use crate::caches::Prompt;
 
 /// A chain to look up, with the keyspace (model, block size and hash scheme) that it belongs to.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);

@@ -18,7 +18,7 @@ use covey_router::workers::WorkerNo;
 
 use super::Violation;
 use super::i7_stored::{self, EngineStates};
-use crate::world::caches::{BLOCK_TOKENS, Cache, LaneBlock, Prompt, keyspace};
+use crate::caches::{BLOCK_TOKENS, Cache, LaneBlock, Prompt, keyspace};
 
 /// A worker in a gateway's index, together with the worker's feed in that gateway's replica.
 #[derive(Clone, Copy, Debug)]
@@ -185,10 +185,10 @@ mod tests {
     use covey_engine::Group;
 
     use super::*;
+    use crate::caches::random_prompt;
     use crate::check::invariants::{ReadIndex, fixture};
     use crate::kernel::Random;
     use crate::scenario::CachePlan;
-    use crate::world::caches::random_prompt;
 
     fn feed(position: u64, blocks: &BTreeSet<LaneBlock>) -> ExpandedFeed {
         let mut lanes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();

@@ -17,9 +17,7 @@ use covey_router::index::IndexSnapshot;
 use covey_router::workers::Fleet;
 
 use super::Violation;
-
-/// The number of distinct synthetic hashes. It is small, so that sets overlap and a check can look up every hash.
-pub const PENDING_NUMBERS: u64 = 512;
+use crate::scenario::PENDING_NUMBERS;
 
 /// The sets that a gateway announces.
 pub type LocalPending = BTreeMap<WorkerId, PendingSet>;

@@ -1,7 +1,7 @@
 //! The invariant checkers. Each file is named after the number of the invariant that it checks.
 //!
 //! A checker inspects a snapshot and returns the violations that it finds. Unit tests that corrupt a correct snapshot, or
-//! [mutants](crate::check::mutant), show that the checker notices.
+//! [mutants](crate::search::mutant), show that the checker notices.
 
 #[cfg(test)]
 mod fixture;
@@ -50,7 +50,7 @@ pub use i7_stored::{EngineStates, ExactClaim, check_claims};
 pub use i8_lookup::{Loads, Query, ReadIndex};
 pub use i8_reuse::IndexedFeed;
 pub use i9_bounded::{Bounds, check_node as check_bounds, check_turn};
-pub use i9_pending::{LocalPending, PENDING_NUMBERS, PeerPending, PendingSet};
+pub use i9_pending::{LocalPending, PeerPending, PendingSet};
 pub use i11_requests::{Unrouted, check as check_unrouted};
 pub use i12_status::{PeerTruth, ReplicaSnapshot, StatusTruth, check as check_status};
 pub use i12_summaries::{MeshTruth, WorkerTruth, check as check_mesh_view};

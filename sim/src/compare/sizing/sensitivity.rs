@@ -15,7 +15,7 @@ use super::{
     CONFIGURED_GUESS_ERROR, Goal, RunCache, Sizer, Sizing, SizingError, Trial, count_gpus,
     current_levels,
 };
-use crate::compare::Method;
+use crate::scenario::Method;
 use crate::scenario::file::{Description, Scenario};
 
 /// A smaller cache must cost more than this many load levels (of 1 % each) to count. Less could be random variation.

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use clap::ValueEnum as _;
 use serde::{Serialize, Serializer};
 
-use crate::compare::Method;
+use crate::scenario::Method;
 use crate::scenario::file::{START_MS, Scenario};
 use crate::scenario::{Fault, NetworkPlan, Plan, Serving};
 use crate::world::Checks;

@@ -13,8 +13,8 @@ use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 
 use covey_router::Tuning;
 
-use crate::compare::Method;
 use crate::kernel::Random;
+use crate::scenario::Method;
 use crate::scenario::{
     Cut, DescriptionPlan, EnginePlan, Fault, PathFault, Plan, Serving, WorkerGroup,
 };

@@ -3,9 +3,9 @@
 //! The engines are deliberately tiny. They start rejecting requests within seconds, which forces the gateways to queue.
 
 use super::workers::draw_cache;
-use crate::check::invariants::i19_agreement::AGREEMENT_US;
-use crate::compare::Method;
 use crate::kernel::Random;
+use crate::scenario::AGREEMENT_US;
+use crate::scenario::Method;
 use crate::scenario::{CachePlan, EnginePlan, Fault, Plan, Serving, WorkerGroup, WorkerRole};
 use crate::workload::{ClientPlan, MODEL, Source};
 use covey_router::Tuning;

@@ -2,8 +2,8 @@
 //!
 //! Only *zoned seeds* get here. They are otherwise drawn like the other plans with clients, so zones meet all other faults.
 
-use crate::compare::Method;
 use crate::kernel::Random;
+use crate::scenario::Method;
 use crate::scenario::{Cut, Fault, FeedPlan, PathOverride, Plan, Span, WorkerGroup, Zone};
 
 impl Plan {

@@ -21,11 +21,11 @@ use super::{
     EngineProfile, Overrides, START_MS, Scenario, advanced, autoscaler, decode, groups, network,
     recorded_fleet, version,
 };
-use crate::compare::Method;
+use crate::scenario::Checks;
+use crate::scenario::Method;
 use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup, Zone};
 use crate::workload::trace::Trace;
 use crate::workload::{Arrivals, Source, Traffic};
-use crate::world::Checks;
 
 /// The fleet size that `--quick` scales down to.
 const QUICK_WORKERS: usize = 24;

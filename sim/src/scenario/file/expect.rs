@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use super::error::{KeyError, suggest};
 use super::quantity::{Bandwidth, duration, number, rate_per_s, text_of};
-use crate::compare::Method;
+use crate::scenario::Checks;
+use crate::scenario::Method;
 use crate::workload::Traffic;
-use crate::world::Checks;
 
 /// Each comparison operator and the orderings that satisfy it. Longer operators come first, because `<` is a prefix of
 /// `<=`.

@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::expect::ExpectKeys;
 use super::quantity::{Bandwidth, Fraction, Offset, Rate, Time};
-use crate::compare::Method;
+use crate::scenario::Method;
 use crate::scenario::{EnginePlan, ScalingMetric, WorkerRole};
 use crate::workload::OnFailure;
 use crate::workload::generate::Kind;

@@ -38,8 +38,8 @@ use std::path::Path;
 use covey_router::Slo;
 
 use super::{Plan, WorkerGroup};
-use crate::compare::Method;
-use crate::world::Checks;
+use crate::scenario::Checks;
+use crate::scenario::Method;
 
 pub use advanced::to_toml;
 pub use description::Description;

@@ -11,8 +11,8 @@ use covey_mesh::input::{Input, Local};
 use super::super::World;
 use super::super::event::Event;
 use super::Signal;
+use crate::caches::{Cache, LaneBlock};
 use crate::scenario::CachePlan;
-use crate::world::caches::{Cache, LaneBlock};
 
 /// The maximum time for a subscriber to notice that its engine restarted.
 const DISCONNECT_US_MAX: u64 = 20_000;

@@ -18,9 +18,9 @@ use covey_crdt::id::{Incarnation, WorkerId};
 use covey_events::subscriber::{Batch, ReplayEnd, Subscriber};
 use covey_mesh::output::FeedCommand;
 
+use crate::caches::{Cache, random_chain};
 use crate::kernel::Random;
 use crate::scenario::FeedPlan;
-use crate::world::caches::{Cache, random_chain};
 
 /// A gateway's subscriber for one worker, and its simulated connection.
 pub(super) struct SimSubscriber {

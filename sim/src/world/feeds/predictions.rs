@@ -3,11 +3,11 @@
 //! A *feed* is a worker's cache content as replicated from its KV events. A *lane* is one attention group in one memory
 //! tier. `node` is a gateway's index.
 
+use super::super::Checks;
 use super::super::World;
-use super::super::outcome::Checks;
+use crate::caches::random_prompt;
 use crate::check::invariants::{EngineStates, IndexedFeed};
 use crate::workload::Source;
-use crate::world::caches::random_prompt;
 
 /// Number of prompts that a check looks up at each worker.
 const PROMPTS: usize = 8;

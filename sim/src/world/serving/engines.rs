@@ -15,10 +15,10 @@ use covey_router::Failure;
 use covey_router::engine::Report;
 use covey_router::workers::Drain;
 
-use super::super::caches::{self, LaneBlock};
 use super::super::{Checks, GroupGauges, World};
 use super::Signal;
 use super::requests::Reply;
+use crate::caches::{self, LaneBlock};
 use crate::scenario::{PathFault, WorkerGroup};
 use crate::workload::RequestForm;
 

@@ -5,8 +5,8 @@ use covey_mesh::subscriber::Role;
 use super::super::World;
 use super::requests::Stage;
 use crate::check::invariants::Violation;
-use crate::check::invariants::i19_agreement::AGREEMENT_US;
 use crate::check::invariants::i21_zones::{Attempt, Owners};
+use crate::scenario::AGREEMENT_US;
 
 impl World {
     /// Checks where a gateway is about to send one stage of a request. This check also runs in benchmarks.

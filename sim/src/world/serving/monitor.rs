@@ -16,9 +16,9 @@ use super::requests::InFlight;
 use crate::check::invariants::i14_service::{Backlog, Contests, Party};
 use crate::check::invariants::i16_limits::ReferenceBucket;
 use crate::check::invariants::i18_reservations;
-use crate::check::invariants::i19_agreement::{self, AGREEMENT_US, WorkerState};
+use crate::check::invariants::i19_agreement::{self, WorkerState};
 use crate::check::invariants::{PROPAGATION_US, Violation};
-use crate::scenario::{Event, Fault, Plan};
+use crate::scenario::{AGREEMENT_US, Event, Fault, Plan};
 use crate::workload::RequestForm;
 
 /// The interval between the periodic checks.

@@ -19,8 +19,8 @@ use super::super::{Process, Served, World};
 use super::Signal;
 use super::clients::Sent;
 use super::exchange::Exchange;
-use crate::compare::{Candidate, Method};
 use crate::scenario::{PathFault, WorkerRole};
+use crate::{baselines::Candidate, scenario::Method};
 
 /// The maximum number of workers that a baseline tries per request. Matches HAProxy's default of three retries.
 const BASELINE_ATTEMPTS_MAX: usize = 4;

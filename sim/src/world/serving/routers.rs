@@ -15,7 +15,7 @@ use super::gateway::Probing;
 use super::instant_prober::InstantProber;
 use super::prober::ProbeTasks;
 use super::{Gateway, Signal};
-use crate::compare::Method;
+use crate::scenario::Method;
 use crate::scenario::{WorkerGroup, WorkerRole};
 
 /// The number of ticks between peer status updates.

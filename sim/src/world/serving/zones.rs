@@ -7,7 +7,7 @@
 use covey_crdt::id::ZoneName;
 
 use super::super::World;
-use crate::kernel::network::Network;
+use crate::network::Network;
 use crate::scenario::{Plan, Zone};
 use crate::workload::ClientPlan;
 

@@ -10,12 +10,12 @@ use covey_crdt::id::WorkerId;
 use covey_crdt::mutant;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
-use covey_simulator::check::mutant::MUTANTS;
-use covey_simulator::check::mutant_search::search_all;
 use covey_simulator::compare::{Period, measure};
 use covey_simulator::scenario::file::{Overrides, Scenario};
 use covey_simulator::scenario::presets;
 use covey_simulator::scenario::{Cut, Event, Fault, FeedPlan, PathOverride, Plan};
+use covey_simulator::search::mutant::MUTANTS;
+use covey_simulator::search::mutant_search::search_all;
 use covey_simulator::world::{Checks, RunOptions, World, run};
 
 #[test]

@@ -1,6 +1,6 @@
 //! The long swarm.
 
-use covey_simulator::check::swarm::{CHECKED_SEEDS, swarm};
+use covey_simulator::search::swarm::{CHECKED_SEEDS, swarm};
 
 #[test]
 #[expect(clippy::print_stdout, reason = "shows the distance to the limits")]

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::serving::BLOCK_TOKENS_MIN;
 use super::{CachePlan, Defect, EnginePlan, Fault, MILLION, PathOverride, Plan, Serving};
 
-use crate::check::invariants::PENDING_NUMBERS;
+use crate::scenario::PENDING_NUMBERS;
 use crate::workload::Arrivals;
 
 /// The longest fault phase: 31 days of virtual time.

@@ -50,7 +50,7 @@ pub fn chain(session: u64, depth: u64) -> Vec<BlockHash> {
 
 /// Returns all blocks in an engine's cache, including duplicates. `mesh_hashes` maps the engine's block keys to the
 /// hashes that gateways use.
-pub(super) fn blocks_of(
+pub(crate) fn blocks_of(
     engine: &Engine,
     mesh_hashes: &HashMap<BlockKey, BlockHash>,
 ) -> Vec<LaneBlock> {

@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::active_blocks::ActiveBlocks;
+use super::prefix_lru::PrefixLru;
 use super::rules::{Query, Rule, WorkerState};
-use super::{Method, PrefixLru};
 use crate::kernel::Random;
-use crate::scenario::{Plan, Serving, WorkerGroup, WorkerRole};
+use crate::scenario::{Method, Plan, Serving, WorkerGroup, WorkerRole};
 use crate::workload::ClientRequest;
 use covey_engine::{Engine, Hit, Job};
 

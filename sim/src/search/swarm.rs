@@ -3,7 +3,6 @@
 //! A seed fails if its run violates an invariant or panics. Some seeds run twice to verify determinism, and also fail
 //! if the two runs differ. A failure does not stop the remaining seeds.
 
-use std::any::Any;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,11 +14,12 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::check::convergence_times::ConvergenceTimes;
 use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
+use crate::check::trace::panic_text;
 use crate::check::trace::{Collector, Tracer, first_difference};
 use crate::scenario::Plan;
+use crate::search::convergence_times::ConvergenceTimes;
 use crate::world::{Outcome, RunOptions, World};
 
 /// The seeds that `make check` runs.
@@ -217,14 +217,6 @@ fn run_guarded(
         )],
         ..Outcome::default()
     })
-}
-
-/// Extracts the message from a panic payload.
-#[must_use]
-pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("a panic without a message")
 }
 
 thread_local! {

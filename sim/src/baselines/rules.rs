@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Method;
+use crate::scenario::Method;
 use covey_engine::Backlog;
 
 /// A baseline's routing algorithm.

@@ -10,10 +10,10 @@ use covey_mesh::limits::Sizes;
 use rayon::prelude::*;
 use serde::Serialize;
 
-use crate::check::mutant::{FoundBy, Mutant};
-use crate::check::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::compare::{RandomScenario, Twin, TwinRun};
 use crate::scenario::Plan;
+use crate::search::mutant::{FoundBy, Mutant};
+use crate::search::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::world::{RunOptions, World};
 
 /// A run that reaches this many events is aborted as endless. The largest runs without a mutant have a tenth as many.
@@ -45,7 +45,7 @@ impl fmt::Display for MutantSearch {
             Some((invariant, seed)) if self.is_outdated => {
                 write!(
                     f,
-                    "{invariant} | {seed} (store it in sim/src/check/mutant.rs) |"
+                    "{invariant} | {seed} (store it in sim/src/search/mutant.rs) |"
                 )
             }
             Some((invariant, seed)) => write!(f, "{invariant} | {seed} |"),
