@@ -72,8 +72,8 @@ impl Convergence {
             return;
         }
 
-        self.awaits_shutdowns = self.awaits_shutdowns
-            && (0..world.plan().nodes).any(|gateway| world.is_shutting_down(gateway));
+        self.awaits_shutdowns =
+            self.awaits_shutdowns && world.mesh.hosts.iter().any(|host| host.is_shutting_down());
         if self.awaits_shutdowns {
             self.end_us = world.now_us();
             return;
@@ -84,6 +84,7 @@ impl Convergence {
     }
 
     fn check(&mut self, world: &World) -> Result<(), Obstacle> {
+        let (hosts, links) = (&world.mesh.hosts, &world.mesh.links);
         let (gateways, nodes): (Vec<usize>, Vec<&Node>) = world
             .running()
             .filter(|(gateway, ..)| world.plan().defect(*gateway).is_none())
@@ -99,10 +100,12 @@ impl Convergence {
 
         for (position, &gateway) in gateways.iter().enumerate() {
             for &peer in &gateways[position + 1..] {
-                if world.are_connected(gateway, peer) {
+                if links.network.is_up(gateway, peer)
+                    && links.is_passable(&hosts[gateway], &hosts[peer])
+                {
                     continue;
                 }
-                if world.is_too_slow_to_connect(gateway, peer) {
+                if links.network.is_too_slow_to_connect(gateway, peer) {
                     return Err(Obstacle::TooFarApart(gateway, peer));
                 }
                 return Err(Obstacle::Disconnected(gateway, peer));

@@ -66,10 +66,10 @@ impl History {
     /// Samples the gauges if a new second has begun. Returns whether a sample was taken.
     pub(super) fn observe(&mut self, world: &World) -> bool {
         let is_due = world.now_us() >= self.samples.len() as u64 * 1_000_000;
-        if is_due {
+        if is_due && let Some(service) = &world.service {
             self.samples.push(GaugeSample {
-                workloads: world.workload_gauges(),
-                groups: world.group_gauges(),
+                workloads: service.clients.gauges(),
+                groups: service.engines.gauges(&world.fleet),
             });
         }
         is_due

@@ -29,7 +29,7 @@ use crate::check::trace::Collector;
 use crate::scenario::Plan;
 use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, START_MS, Scenario, to_file_seconds};
 use crate::workload::{Arrivals, Traffic};
-use crate::world::{Checks, Process, RunOptions, Served, World};
+use crate::world::{Checks, Process, Propagation, RunOptions, Served, World};
 
 /// How long the mesh may take to converge after the measurement window, in seconds.
 pub const SETTLING_S_MAX: u64 = 120;
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
 
         let mut shift_ms = 0;
         while simulation.tick() {
-            let world = &mut simulation.world;
+            let world = &simulation.world;
             on_tick(world);
 
             let took_sample = history.observe(world);
@@ -106,7 +106,7 @@ impl<'a> Run<'a> {
                     return None;
                 }
                 if history.is_warm(world.served()) {
-                    shift_ms = world.end_warmup(COOLDOWN_MS);
+                    shift_ms = simulation.end_warmup(COOLDOWN_MS);
                     break;
                 }
             }
@@ -158,7 +158,7 @@ impl<'a> Run<'a> {
                 fault.converge_s = observer.converge_s(index);
                 fault.bandwidth_bound_s = observer.bandwidth_bound_s(index);
             }
-            results.mesh = observer.results(&mut self.simulation.world);
+            results.mesh = observer.results(&self.simulation.world);
             results.gateway = Some(GatewayCost {
                 sent_bytes_per_s: results
                     .mesh
@@ -195,7 +195,7 @@ impl<'a> Run<'a> {
 
             let world = &mut self.simulation.world;
             if let Some(observer) = &mut self.mesh {
-                observer.observe(world, self.measured_us.end);
+                observe_mesh(observer, world, self.measured_us.end);
             }
 
             let took_sample = self.history.observe(world);
@@ -214,7 +214,7 @@ impl<'a> Run<'a> {
     /// extends beyond the measurement window.
     fn extend_late_restarts(&mut self, previous_us: u64) {
         let world = &self.simulation.world;
-        let is_shutting_down = |process: &Process| matches!(*process, Process::Gateway(gateway) if world.is_shutting_down(gateway));
+        let is_shutting_down = |process: &Process| matches!(*process, Process::Gateway(gateway) if world.mesh.hosts[gateway].is_shutting_down());
         let end_ms = (world.now_us() / 1_000 + 1).min(self.measured_us.end / 1_000);
 
         for (index, fault) in self.faults.iter_mut().enumerate() {
@@ -237,19 +237,19 @@ impl<'a> Run<'a> {
         let simulation = &mut self.simulation;
         let deadline_us = self.measured_us.end + SETTLING_S_MAX * 1_000_000;
 
-        simulation.world.keep_running();
+        simulation.world.timeline.keep_running();
         while !observer.is_finished()
             && simulation.world.now_us() < deadline_us
             && simulation.tick()
         {
             on_tick(&simulation.world);
-            observer.observe(&mut simulation.world, self.measured_us.end);
+            observe_mesh(observer, &mut simulation.world, self.measured_us.end);
         }
     }
 
     /// Fails if a violation has stopped the run. A few cheap checks are active even without `check = true`.
     fn require_no_violation(&self) -> Result<(), InvariantError> {
-        match self.world().outcome().violations.first() {
+        match self.world().timeline.violations.first() {
             None => Ok(()),
             Some(violation) => Err(InvariantError {
                 invariant: violation.invariant.to_string(),
@@ -336,7 +336,7 @@ impl<'a> Run<'a> {
     }
 
     fn scaling_results(&self) -> Option<ScalingResults> {
-        let samples = self.world().scaling_samples()?;
+        let samples = &self.world().autoscaler.as_ref()?.samples;
         let to_seconds = |at_us: u64| (at_us - self.world().timeline_start_us()) / 1_000_000;
         let measured_s = to_seconds(self.measured_us.start)..to_seconds(self.measured_us.end);
 
@@ -606,6 +606,14 @@ pub fn replay(scenario: &Scenario, plan: Plan, tracer: Collector, until_us: Opti
     run.simulation.world
 }
 
+/// Shows the world to an observer, which also directs the measurement of propagation delays.
+fn observe_mesh(observer: &mut MeshObserver, world: &mut World, end_us: u64) {
+    if let Some(mut propagation) = world.mesh.meter.propagation.take() {
+        observer.observe(world, &mut propagation, end_us);
+        world.mesh.meter.propagation = Some(propagation);
+    }
+}
+
 /// Runs a world exactly as the fault swarm does, and measures only its mesh.
 fn measure_protocol_test(
     scenario: &Scenario,
@@ -616,22 +624,22 @@ fn measure_protocol_test(
     let mut observer = MeshObserver::new(measured_us.start, &[]);
     let mut due_us = 0;
 
-    world.track_propagation();
+    world.mesh.meter.propagation = Some(Propagation::new(world.plan().nodes));
     world.run_observed(|world| {
         if world.now_us() >= due_us {
             due_us = next_tick_us(world.now_us());
             on_tick(world);
-            observer.observe(world, measured_us.end);
+            observe_mesh(&mut observer, world, measured_us.end);
         }
     });
-    if world.outcome().violations.is_empty() {
-        observer.observe(&mut world, measured_us.end);
+    if world.timeline.violations.is_empty() {
+        observe_mesh(&mut observer, &mut world, measured_us.end);
     }
 
     Results {
         warmup_s: measured_us.start as f64 / 1e6,
         measured_s: (measured_us.end - measured_us.start) as f64 / 1e6,
-        mesh: observer.results(&mut world),
+        mesh: observer.results(&world),
         checks: Some(CheckResults::new(&world)),
         ..Results::default()
     }

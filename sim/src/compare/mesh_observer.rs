@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::convergence::Convergence;
 use super::mesh_results::{MeshPeriod, MeshResults, MeshSample};
 use crate::network::Congestion;
-use crate::world::{WireBytes, World};
+use crate::world::{Propagation, WireBytes, World};
 
 const FIRST_SAMPLE_INTERVAL_US: u64 = 250_000;
 /// When a time series has this many intervals, neighbouring ones are merged. Must be even.
@@ -65,7 +65,7 @@ impl MeshObserver {
     }
 
     /// Updates the measurements. The window ends at `end_us`, which may grow until it is reached.
-    pub(super) fn observe(&mut self, world: &mut World, end_us: u64) {
+    pub(super) fn observe(&mut self, world: &World, propagation: &mut Propagation, end_us: u64) {
         let now_us = world.now_us();
         if self.is_finished() {
             return;
@@ -77,13 +77,13 @@ impl MeshObserver {
 
         self.observe_congestion(world);
         for scheduled_us in self.upcoming_us.extract_if(..=now_us, |_| true) {
-            world.propagation().start_interval(now_us);
+            propagation.start_interval(now_us);
             if self
                 .faults
                 .iter()
                 .any(|(fault, _)| fault.start == scheduled_us)
             {
-                world.propagation().start_faults(now_us);
+                propagation.start_faults(now_us);
             }
 
             let boundary = Boundary {
@@ -108,7 +108,7 @@ impl MeshObserver {
             self.converged_bytes = Some(world.wire_bytes().total());
         }
         if now_us >= self.next_sample_us || has_converged {
-            self.sample(world);
+            self.sample(world, propagation);
         }
     }
 
@@ -117,7 +117,7 @@ impl MeshObserver {
         let elapsed_us = world.now_us().saturating_sub(self.observed_us);
         self.observed_us += elapsed_us;
 
-        match world.congestion() {
+        match world.mesh.links.network.congestion(world.now_us()) {
             Congestion::None => return,
             Congestion::CatchingUp => self.catching_up_us += elapsed_us,
             Congestion::Saturated => self.saturated_us += elapsed_us,
@@ -166,14 +166,15 @@ impl MeshObserver {
         convergence.bandwidth_bound_us as f64 / 1e6
     }
 
-    fn sample(&mut self, world: &mut World) {
+    fn sample(&mut self, world: &World, propagation: &mut Propagation) {
+        let nodes: Vec<_> = world.running().map(|(_, node, _)| node).collect();
         if self.samples.is_empty() {
             // Discard the peaks of the warm-up.
-            world.sample_lags_s();
+            propagation.sample_lags_s(&nodes, world.now_us());
         }
         self.samples.push(MeshSample {
             at_s: (world.now_us() - world.timeline_start_us()) as f64 / 1e6,
-            lags_s: world.sample_lags_s(),
+            lags_s: propagation.sample_lags_s(&nodes, world.now_us()),
             sent: world.wire_bytes(),
         });
 
@@ -199,7 +200,7 @@ impl MeshObserver {
     }
 
     /// Returns the results, or `None` if the plan has no mesh or the run stopped before the window's end.
-    pub(super) fn results(&self, world: &mut World) -> Option<MeshResults> {
+    pub(super) fn results(&self, world: &World) -> Option<MeshResults> {
         if !world.plan().has_mesh() {
             return None;
         }
@@ -241,14 +242,17 @@ impl MeshObserver {
         })
     }
 
-    fn period(&self, world: &mut World, window_us: &Range<u64>) -> MeshPeriod {
+    fn period(&self, world: &World, window_us: &Range<u64>) -> MeshPeriod {
         let start = self.boundaries[&window_us.start];
         let end = self.boundaries[&window_us.end];
 
         let seconds = (end.at_us - start.at_us).max(1) as f64 / 1e6;
         let gateway_seconds = seconds * world.plan().nodes as f64;
+        let propagation = world.mesh.meter.propagation.as_ref();
         MeshPeriod::new(
-            &world.propagation().delays(&(start.at_us..end.at_us)),
+            &propagation
+                .expect("propagation should be measured")
+                .delays(&(start.at_us..end.at_us)),
             end.sent.per_second_since(&start.sent, gateway_seconds),
             (end.saturated_us - start.saturated_us) as f64 / 1e6 / seconds,
         )

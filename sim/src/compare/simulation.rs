@@ -1,8 +1,13 @@
 //! Advances a benchmark's world in ticks, and keeps invariant checks from affecting its results.
+//!
+//! The checks stay out of the event queue, where they would reorder simultaneous events. The recovery phase begins only after
+//! everything has been measured.
 
 use super::CheckResults;
 use crate::scenario::Plan;
-use crate::world::{Checks, RunOptions, World};
+use crate::world::{
+    CHECK_US, Checks, FULL_CHECK_US, Phase, Propagation, Purpose, RunOptions, World,
+};
 
 /// Virtual time between observations of the gateways, and therefore the resolution of convergence times.
 pub(super) const TICK_US: u64 = 10_000;
@@ -23,8 +28,13 @@ impl Simulation {
     pub(super) fn new(plan: Plan, options: RunOptions, has_automatic_warmup: bool) -> Self {
         let is_checked = options.checks > Checks::Off;
         let is_traced = options.tracer.is_some();
-        let mut world = World::for_benchmark(plan, options, has_automatic_warmup);
-        world.track_propagation();
+        let phase = if has_automatic_warmup {
+            Phase::WarmUp
+        } else {
+            Phase::Faults
+        };
+        let mut world = World::create(plan, options, Purpose::Benchmark, phase);
+        world.mesh.meter.propagation = Some(Propagation::new(world.plan().nodes));
 
         Self {
             world,
@@ -39,7 +49,7 @@ impl Simulation {
     pub(super) fn tick(&mut self) -> bool {
         let from_us = self.world.now_us();
         while self.world.now_us() < next_tick_us(from_us) {
-            if self.is_stopped || self.world.is_done() {
+            if self.is_stopped || self.world.timeline.is_done() {
                 return false;
             }
             if !self.world.step() {
@@ -47,23 +57,36 @@ impl Simulation {
             }
         }
 
-        if !self.is_stopped {
-            self.world.run_due_checks(from_us);
+        if !self.is_stopped && self.world.timeline.is_checked() {
+            for (is_full, period_us) in [(false, CHECK_US), (true, FULL_CHECK_US)] {
+                if self.world.now_us() / period_us > from_us / period_us {
+                    self.world.check(is_full);
+                }
+            }
         }
-        if !self.world.outcome().violations.is_empty() {
+        if !self.world.timeline.violations.is_empty() {
             self.handle_interruption();
         }
-        !self.is_stopped && !self.world.is_done()
+        !self.is_stopped && !self.world.timeline.is_done()
+    }
+
+    /// Ends an automatic warm-up, and extends the traffic by `cooldown_ms`. Returns how much the plan was delayed.
+    pub(super) fn end_warmup(&mut self, cooldown_ms: u64) -> u64 {
+        if let Some(service) = &mut self.world.service {
+            service.clients.end_warmup();
+        }
+        self.world.timeline.end_warmup(cooldown_ms)
     }
 
     /// Handles the end of the requests, a time limit or a violation.
     fn handle_interruption(&mut self) {
-        if self.world.outcome().violations.is_empty() {
-            self.is_stopped = !self.world.is_done();
+        if self.world.timeline.violations.is_empty() {
+            self.is_stopped = !self.world.timeline.is_done();
         } else if self.is_checked && !self.is_traced {
             self.failure
                 .get_or_insert_with(|| CheckResults::new(&self.world));
-            self.world.stop_checking();
+            self.world.timeline.violations.clear();
+            self.world.timeline.checks = Checks::Off;
         } else {
             self.is_stopped = true;
         }
@@ -75,7 +98,11 @@ impl Simulation {
             return self.failure.take();
         }
         if !self.is_stopped {
-            self.world.run_recovery_phase();
+            // The recovery phase ends the load, and checks that the replicas become identical (I10).
+            self.world.timeline.keep_running();
+            self.world.timeline.plan.faults_ms = self.world.now_us().div_ceil(1_000);
+            self.world.schedule_checks();
+            self.world.run_to_end();
         }
         Some(CheckResults::new(&self.world))
     }

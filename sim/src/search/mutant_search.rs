@@ -141,10 +141,10 @@ fn first_violation(seed: u64) -> Option<&'static str> {
 fn run_bounded(seed: u64) -> Option<&'static str> {
     let mut world = World::new(Plan::from_seed(seed), RunOptions::default());
     while world.step() {
-        if world.outcome().events >= EVENTS_MAX {
+        if world.timeline.events >= EVENTS_MAX {
             return Some("I9");
         }
     }
 
-    Some(world.outcome().violations.first()?.invariant)
+    Some(world.timeline.violations.first()?.invariant)
 }

@@ -7,30 +7,29 @@ use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
 use covey_mesh::input::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::feeds::SubscriberSignal;
-use super::serving::signal::Signal;
+use super::signal::{Signal, SubscriberSignal};
 use crate::network::{Frame, Route};
-use crate::scenario::Cut;
+use crate::scenario::{Cut, Plan};
 
 /// The multiplier for Fibonacci hashing: 2^64 divided by the golden ratio.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A worker's reply to a probe.
 #[derive(Clone, Debug)]
-pub(super) struct ProbeReply {
-    pub(super) node: usize,
+pub(crate) struct ProbeReply {
+    pub(crate) node: usize,
     /// Replica ID of the gateway that sent the probe.
-    pub(super) replica_id: ReplicaId,
-    pub(super) worker: WorkerId,
+    pub(crate) replica_id: ReplicaId,
+    pub(crate) worker: WorkerId,
     /// The worker's incarnation, as the gateway knew it when it sent the probe.
-    pub(super) started_at: Incarnation,
-    pub(super) boot_id: BootId,
-    pub(super) capacity_tokens: Option<u64>,
+    pub(crate) started_at: Incarnation,
+    pub(crate) boot_id: BootId,
+    pub(crate) capacity_tokens: Option<u64>,
 }
 
 /// Something that is scheduled to happen at a virtual time.
 #[derive(Clone, Debug)]
-pub(super) enum Event {
+pub(crate) enum Event {
     /// The next frame of a route arrives.
     Deliver {
         route: Route,
@@ -140,7 +139,7 @@ pub(super) enum Event {
 
 /// A later step of a fault, such as healing a partition or restarting a stopped gateway.
 #[derive(Clone, Debug)]
-pub(super) enum FollowUp {
+pub(crate) enum FollowUp {
     Cut {
         cut: Cut,
         for_ms: u64,
@@ -207,12 +206,44 @@ pub(super) enum FollowUp {
 }
 
 impl Event {
+    /// Returns the index of the gateway where the event occurs, or `None` if it is not tied to one gateway.
+    pub(crate) fn gateway(&self, plan: &Plan) -> Option<usize> {
+        match self {
+            Self::Deliver { route, .. } => Some(route.to),
+            Self::Timer { node }
+            | Self::Start { node }
+            | Self::Dial { one: node, .. }
+            | Self::Connected { one: node, .. }
+            | Self::LinkTimeout { one: node, .. }
+            | Self::LinkClosed { one: node, .. }
+            | Self::LinkDown { node, .. }
+            | Self::MemberDown { node, .. }
+            | Self::ReplicaIdTaken { node, .. }
+            | Self::Member { node, .. }
+            | Self::CheckBlocked { node, .. }
+            | Self::Resume { node }
+            | Self::Save { node }
+            | Self::Probe { node }
+            | Self::Load { node } => Some(*node),
+            Self::Stall { broken } => Some(plan.broken[*broken].node),
+            Self::ProbeReply(reply) => Some(reply.node),
+            Self::Subscriber(event) => Some(event.node),
+            Self::Fault { .. }
+            | Self::FollowUp(_)
+            | Self::Request
+            | Self::Serving(_)
+            | Self::Engine { .. }
+            | Self::Check { .. }
+            | Self::Recovery => None,
+        }
+    }
+
     /// Folds this event into the running trace hash. For a delivery, `next_frame` is the frame being delivered.
     ///
     /// Frequent events are packed into one word, with a high bit to distinguish their kind. Rare events take the slower
     /// path of hashing their `Debug` output.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events are rare")]
-    pub(super) fn trace(&self, next_frame: Option<&Frame>, now_us: u64, previous_hash: u64) -> u64 {
+    pub(crate) fn trace(&self, next_frame: Option<&Frame>, now_us: u64, previous_hash: u64) -> u64 {
         let state = (previous_hash ^ now_us)
             .wrapping_mul(GOLDEN_RATIO)
             .rotate_left(31);
@@ -238,5 +269,17 @@ impl Event {
             }
             _ => xxh3_64_with_seed(format!("{self:?}").as_bytes(), mix(0)),
         }
+    }
+}
+
+impl From<FollowUp> for Event {
+    fn from(next: FollowUp) -> Self {
+        Self::FollowUp(next)
+    }
+}
+
+impl From<Signal> for Event {
+    fn from(signal: Signal) -> Self {
+        Self::Serving(signal)
     }
 }

@@ -10,9 +10,12 @@ use covey_mesh::status::Status;
 use covey_mesh::summary::{GatewayReport, MeshView};
 use covey_status::{FaultView, ModelView, WorkerView};
 
-use super::World;
+use super::hosts::{Host, running};
+use super::timeline::{Phase, Timeline};
+use super::workers::Fleet;
 use crate::check::trace::node_name;
 use crate::kernel::clock::EPOCH_MS;
+use crate::network::Network;
 use crate::scenario::{Cut, has_node};
 
 /// A wall clock error above this threshold is shown as a fault.
@@ -39,42 +42,48 @@ pub struct WorldSnapshot {
     pub faults: Vec<FaultView>,
 }
 
-impl World {
-    /// Returns the mesh as the gateway `viewer` sees it, or the global view if `viewer` is `None`.
-    ///
-    /// Returns `None` if the viewer is stopped or suspended, or if the timeline has not started. In benchmark runs,
-    /// the timeline starts with the traffic, as it does in the scenario file.
-    #[must_use]
-    pub fn snapshot(&self, viewer: Option<usize>) -> Option<WorldSnapshot> {
-        if self.is_warming_up {
+impl WorldSnapshot {
+    /// See [`World::snapshot`](super::World::snapshot).
+    pub(crate) fn take(
+        timeline: &Timeline,
+        hosts: &[Host],
+        network: &Network,
+        fleet: &Fleet,
+        viewer: Option<usize>,
+    ) -> Option<Self> {
+        if timeline.phase == Phase::WarmUp {
             return None;
         }
 
-        let start_ms = self.timeline_start_us() / 1_000;
-        let router = self.router_of(viewer);
+        let now_us = timeline.now_us;
+        let viewers = viewer.map_or(hosts, |viewer| &hosts[viewer..=viewer]);
+        let router = viewers.iter().find_map(Host::active_router);
         let router = router.as_deref();
-        let mut snapshot = WorldSnapshot {
-            t_ms: (self.now_us / 1_000).checked_sub(start_ms)?,
+        let mut snapshot = Self {
+            t_ms: (now_us / 1_000).checked_sub(timeline.start_us() / 1_000)?,
             workers: router
                 .map(|router| WorkerView::by_id(router, &[]))
                 .unwrap_or_default(),
             pools: router.map(ModelView::list).unwrap_or_default(),
-            faults: self.faults(),
-            ..WorldSnapshot::default()
+            faults: faults(now_us, hosts, network, fleet),
+            ..Self::default()
         };
 
-        if let Some(slot) = viewer {
-            let node = self.slots[slot].active_node()?;
-            snapshot.status = Some(node.status(self.mono_time(slot)));
-            snapshot.view = node.view(self.mono_time(slot));
+        if let Some(viewer) = viewer {
+            let node = hosts[viewer].active_node()?;
+            let now = hosts[viewer].mono_time(now_us);
+            snapshot.status = Some(node.status(now));
+            snapshot.view = node.view(now);
         } else {
-            self.add_self_reports(&mut snapshot);
+            hosts
+                .iter()
+                .for_each(|host| snapshot.add_self_report(now_us, host));
         }
 
         // The dashboard shows the time of the run, so its view must not convert mesh times to dates.
-        let mut nodes = self.nodes();
-        let node = nodes.find(|(slot, ..)| viewer.is_none_or(|viewer| viewer == *slot));
-        let time_ms = node.map_or(0, |(slot, _, node)| node.time(self.mono_time(slot)).0);
+        let time_ms = running(viewers)
+            .next()
+            .map_or(0, |(host, _)| host.mesh_time(now_us).0);
         snapshot.view.wall_ahead_s = 0;
         for report in &mut snapshot.view.gateways {
             set_times_since_start(report, time_ms.saturating_sub(snapshot.t_ms));
@@ -82,119 +91,104 @@ impl World {
         Some(snapshot)
     }
 
-    /// Builds the global view from each gateway's report about itself, and lists stopped and suspended gateways.
-    fn add_self_reports(&self, snapshot: &mut WorldSnapshot) {
-        for (index, slot) in self.slots.iter().enumerate() {
-            let Some(node) = &slot.node else {
-                if let Some(replica_id) = slot.retired_replica_id {
-                    snapshot
-                        .stopped
-                        .push((slot.name.to_string(), replica_id.to_string()));
-                }
-                continue;
+    /// Adds a gateway's report about itself to the global view, and lists the gateway if it is stopped or suspended.
+    fn add_self_report(&mut self, now_us: u64, host: &Host) {
+        let name = host.name.to_string();
+        let Some(node) = &host.node else {
+            return self
+                .stopped
+                .extend(host.retired_replica_id.map(|id| (name, id.to_string())));
+        };
+        let mut view = node.view(host.mono_time(now_us));
+        if view.gateways.is_empty() {
+            return;
+        }
+
+        // The first report in a view describes the viewing gateway itself.
+        self.view.gateways.push(view.gateways.swap_remove(0));
+        self.view.loads.append(&mut view.loads);
+        self.view.capacities.append(&mut view.capacities);
+        self.paused.extend(host.is_paused().then_some(name));
+    }
+}
+
+/// Describes the active network partitions, gateway faults and worker outages.
+fn faults(now_us: u64, hosts: &[Host], network: &Network, fleet: &Fleet) -> Vec<FaultView> {
+    let mut faults = Vec::new();
+    for cut in network.cuts() {
+        let (gateways, text) = describe_cut(cut, hosts.len());
+        faults.push(fault_view("partition", gateways, text));
+    }
+    for change in network.degradations() {
+        let (gateways, _) = describe_cut(change.links, hosts.len());
+        faults.push(fault_view("network", gateways, change.to_string()));
+    }
+
+    for host in hosts {
+        let name = host.name.to_string();
+        let mut add = |kind, text| faults.push(fault_view(kind, vec![name.clone()], text));
+        let error_ms = host
+            .clock
+            .wall(now_us)
+            .0
+            .abs_diff(EPOCH_MS + now_us / 1_000);
+
+        if host.is_down() {
+            add("down", format!("{name} is down"));
+        }
+        if host.is_paused() {
+            add("pause", format!("{name} is suspended"));
+        }
+        if error_ms > CLOCK_ERROR_MS {
+            let error = match error_ms / 60_000 {
+                0 => "less than a minute".to_owned(),
+                minutes => format!("{minutes} min"),
             };
-            let mut view = node.view(self.mono_time(index));
-            if view.gateways.is_empty() {
-                continue;
-            }
-
-            // The first report in a view describes the viewing gateway itself.
-            snapshot.view.gateways.push(view.gateways.swap_remove(0));
-            snapshot.view.loads.append(&mut view.loads);
-            snapshot.view.capacities.append(&mut view.capacities);
-            if slot.is_paused() {
-                snapshot.paused.push(slot.name.to_string());
-            }
+            add("clock", format!("{name}'s clock is off by {error}"));
+        }
+        if host.is_newer {
+            add("version", format!("{name} uses a newer wire version"));
         }
     }
 
-    /// Describes the active network partitions, gateway faults and worker outages.
-    fn faults(&self) -> Vec<FaultView> {
-        let cuts = self.network.cuts().map(|cut| {
-            let (gateways, text) = self.describe_cut(cut);
-            fault_view("partition", gateways, text)
+    let down = (0..fleet.len())
+        .filter(|worker| fleet[*worker].is_down)
+        .count();
+    if down > 0 {
+        let text = format!("{down} of {} workers are down", fleet.len());
+        faults.push(fault_view("down", Vec::new(), text));
+    }
+    faults
+}
+
+/// Returns the names of the gateways that a partition affects, and a description. For a split, lists the smaller side.
+fn describe_cut(cut: Cut, gateways: usize) -> (Vec<String>, String) {
+    let named = |nodes: &[usize], template: &str| {
+        let names: Vec<String> = nodes.iter().copied().map(node_name).collect();
+        let text = names.iter().fold(template.to_owned(), |text, name| {
+            text.replacen("{}", name, 1)
         });
-        let mut faults: Vec<FaultView> = cuts.collect();
-        for change in self.network.degradations() {
-            let (gateways, _) = self.describe_cut(change.links);
-            faults.push(fault_view("network", gateways, change.to_string()));
+        (names, text)
+    };
+
+    match cut {
+        Cut::Split { side } => {
+            let (one, other): (Vec<_>, Vec<_>) =
+                (0..gateways).partition(|node| has_node(side, *node));
+            let smaller = if one.len() <= other.len() { one } else { other };
+            let names: Vec<String> = smaller.into_iter().map(node_name).collect();
+            let text = format!("{} cut off from the others", names.join(", "));
+            (names, text)
         }
-
-        for (index, slot) in self.slots.iter().enumerate() {
-            let name = slot.name.to_string();
-            let mut add =
-                |kind: &str, text: String| faults.push(fault_view(kind, vec![name.clone()], text));
-            let error_ms = self
-                .wall_time(index)
-                .0
-                .abs_diff(EPOCH_MS + self.now_us / 1_000);
-
-            // A gateway that has never had a replica ID has simply not started yet.
-            if slot.node.is_none() && slot.replica_ids > 0 {
-                add("down", format!("{name} is down"));
-            }
-            if slot.is_paused() {
-                add("pause", format!("{name} is suspended"));
-            }
-            if error_ms >= 60_000 {
-                add(
-                    "clock",
-                    format!("{name}'s clock is off by {} min", error_ms / 60_000),
-                );
-            } else if error_ms > CLOCK_ERROR_MS {
-                add(
-                    "clock",
-                    format!("{name}'s clock is off by less than a minute"),
-                );
-            }
-            if slot.is_newer {
-                add("version", format!("{name} uses a newer wire version"));
-            }
-        }
-
-        let down = self.engines.iter().filter(|engine| engine.is_down).count();
-        if down > 0 {
-            let text = format!("{down} of {} workers are down", self.engines.len());
-            faults.push(fault_view("down", Vec::new(), text));
-        }
-        faults
-    }
-
-    /// Returns the names of the gateways that a partition affects, and a description. For a split, lists the smaller
-    /// side.
-    fn describe_cut(&self, cut: Cut) -> (Vec<String>, String) {
-        let single =
-            |node: usize, text: &str| (vec![node_name(node)], text.replace("{}", &node_name(node)));
-
-        match cut {
-            Cut::Split { side } => {
-                let (one, other): (Vec<usize>, Vec<usize>) =
-                    (0..self.slots.len()).partition(|node| has_node(side, *node));
-                let smaller = if one.len() <= other.len() { one } else { other };
-                let names: Vec<String> = smaller.into_iter().map(node_name).collect();
-                let text = format!("{} cut off from the others", names.join(", "));
-                (names, text)
-            }
-            Cut::Between { one: span, .. } | Cut::Directed { from: span, .. } => (
-                span.nodes().map(node_name).collect(),
-                format!("no frames pass {cut}"),
-            ),
-            Cut::Isolate { node } => single(node, "{} cut off from all others"),
-            Cut::Inbound { node } => single(node, "no frames reach {}"),
-            Cut::Outbound { node } => single(node, "no frames from {} arrive"),
-            Cut::OneWay { from, to } => {
-                let text = format!("no frames from {} reach {}", node_name(from), node_name(to));
-                (vec![node_name(from), node_name(to)], text)
-            }
-            Cut::Pair { one, other } => {
-                let text = format!(
-                    "{} and {} cut off from each other",
-                    node_name(one),
-                    node_name(other)
-                );
-                (vec![node_name(one), node_name(other)], text)
-            }
-        }
+        Cut::Between { one: span, .. } | Cut::Directed { from: span, .. } => (
+            span.nodes().map(node_name).collect(),
+            format!("no frames pass {cut}"),
+        ),
+        Cut::Isolate { node } => named(&[node], "{} cut off from all others"),
+        Cut::Inbound { node } => named(&[node], "no frames reach {}"),
+        Cut::Outbound { node } => named(&[node], "no frames from {} arrive"),
+        Cut::OneWay { from, to } => named(&[from, to], "no frames from {} reach {}"),
+        Cut::Pair { one, other } => named(&[one, other], "{} and {} cut off from each other"),
     }
 }
 

@@ -1,0 +1,181 @@
+//! [`Transport`] tells the nodes what happens on their links: frames, handshakes, failures and backpressure.
+
+use covey_crdt::id::ReplicaId;
+use covey_mesh::class::Class;
+use covey_mesh::input::{Input, Link, Member};
+
+use super::mesh::Mesh;
+use crate::network::Route;
+use crate::world::event::Event;
+use crate::world::timeline::Timeline;
+
+/// Once a working link is this old, a new connection with the same replica ID can no longer replace it.
+const SETTLED_US: u64 = 4_000_000;
+
+/// Handles the events that lead from the links to the nodes.
+pub(crate) struct Transport<'a> {
+    pub(crate) timeline: &'a mut Timeline,
+    pub(crate) mesh: &'a mut Mesh,
+}
+
+impl Transport<'_> {
+    /// Delivers a route's next frame, if it can get through.
+    pub(crate) fn deliver(&mut self, route: Route) {
+        let Mesh {
+            hosts,
+            links,
+            checkers,
+            ..
+        } = self.mesh;
+        let Route { from, to, class } = route;
+        let Some(frame) = links.receive(self.timeline, route, &hosts[to]) else {
+            return;
+        };
+        if self.timeline.is_checked() {
+            checkers
+                .reports
+                .record_arrival(self.timeline.now_us, to, &frame);
+        }
+
+        // Every working link carries control frames regularly, so they stand in for the driver's periodic measurement.
+        if class == Class::Control
+            && let Some(node) = &mut hosts[to].node
+        {
+            node.set_link_quality(frame.sender, links.network.quality(to, from));
+        }
+
+        let received = Input::Received {
+            from: frame.sender,
+            bytes: frame.bytes,
+        };
+        self.mesh.handle(self.timeline, to, received);
+    }
+
+    /// Completes a handshake, provided that the same two processes are still running and can reach each other.
+    pub(crate) fn connect(
+        &mut self,
+        one: usize,
+        other: usize,
+        replica_ids: (ReplicaId, ReplicaId),
+    ) {
+        let (one_id, other_id) = replica_ids;
+        let is_possible = |mesh: &Mesh| {
+            mesh.links.can_connect(&mesh.hosts[one], &mesh.hosts[other]) == Some(replica_ids)
+        };
+        if !is_possible(self.mesh)
+            || !self.accept(one, other_id, other)
+            || !self.accept(other, one_id, one)
+        {
+            return;
+        }
+
+        // A half-open link is reported as down before the new connection replaces it.
+        for (gateway, peer) in [(one, other_id), (other, one_id)] {
+            if self.mesh.links.half_open[gateway].contains_key(&peer) {
+                self.timeline.count("link-replaced");
+                self.report_down(gateway, peer);
+            }
+        }
+
+        // Check again, because a node may have changed its replica ID while handling the inputs above.
+        if !is_possible(self.mesh) || !self.mesh.links.connect(self.timeline.now_us, one, other) {
+            return;
+        }
+
+        self.report(one, Link::Up(other_id));
+        self.report(other, Link::Up(one_id));
+        self.mesh.links.report_up(self.timeline, one, other_id);
+        self.mesh.links.report_up(self.timeline, other, one_id);
+    }
+
+    /// Decides whether `gateway` accepts a connection from `peer`, which presents `replica_id`.
+    ///
+    /// If another process with that replica ID has an established, working link, `peer` is rejected and told that its
+    /// ID is taken (rule P12). A recent or silent link is replaced instead.
+    fn accept(&mut self, gateway: usize, replica_id: ReplicaId, peer: usize) -> bool {
+        let links = &mut self.mesh.links;
+        let Some(incumbent) = links
+            .linked(gateway, replica_id)
+            .filter(|user| *user != peer)
+        else {
+            return true;
+        };
+
+        let age_us = self.timeline.now_us - links.network.connected_us(gateway, incumbent);
+        if age_us >= SETTLED_US && links.network.silent_since_us(gateway, incumbent).is_none() {
+            self.mesh.handle(self.timeline, peer, Input::ReplicaIdTaken);
+            return false;
+        }
+
+        links.break_link(self.timeline, gateway, incumbent, 0);
+        true
+    }
+
+    /// Delivers a link-down notification, unless it was superseded.
+    pub(crate) fn notice_down(&mut self, gateway: usize, peer: ReplicaId, number: u64) {
+        if self.mesh.links.half_open[gateway].get(&peer) == Some(&number) {
+            self.report_down(gateway, peer);
+        }
+    }
+
+    fn report_down(&mut self, gateway: usize, peer: ReplicaId) {
+        self.mesh.links.half_open[gateway].remove(&peer);
+        self.mesh.links.blocked[gateway].remove(&peer);
+        self.report(gateway, Link::Down(peer));
+    }
+
+    /// Tells a gateway that a replica ID is gone, unless it is still in use.
+    pub(crate) fn notice_gone(&mut self, gateway: usize, replica_id: ReplicaId) {
+        if self.mesh.links.users(replica_id).count() == 0 {
+            let down = Input::Member(Member::Down(replica_id));
+            self.mesh.handle(self.timeline, gateway, down);
+        }
+    }
+
+    /// Tells a gateway that another process is using its replica ID, if the conflict still exists.
+    pub(crate) fn notice_taken(&mut self, gateway: usize, replica_id: ReplicaId) {
+        if self.mesh.links.users(replica_id).count() > 1 {
+            self.mesh
+                .handle(self.timeline, gateway, Input::ReplicaIdTaken);
+        }
+    }
+
+    /// Tells a node to stop pushing updates to a peer whose send queue is nearly full. Reschedules itself until the
+    /// queue has drained, and then unblocks the node.
+    pub(crate) fn check_blocked(&mut self, node: usize, to: usize) {
+        let links = &mut self.mesh.links;
+        let is_blocked = links.network.is_up(node, to) && links.network.is_blocked(node, to);
+        let Some(peer) = links.replica_ids[to].filter(|_| is_blocked) else {
+            return;
+        };
+
+        if links.blocked[node].insert(peer) {
+            self.timeline.count("blocked");
+            self.report(node, Link::Blocked(peer));
+        }
+
+        let links = &mut self.mesh.links;
+        if let Err(wait_us) = links.network.unblock(node, to, self.timeline.now_us) {
+            self.timeline
+                .after(wait_us, Event::CheckBlocked { node, to });
+        } else if links.blocked[node].remove(&peer) {
+            self.report_writable(node, peer);
+        }
+    }
+
+    /// Releases all backpressure on a gateway.
+    pub(crate) fn unblock_all(&mut self, gateway: usize) {
+        for peer in std::mem::take(&mut self.mesh.links.blocked[gateway]) {
+            self.report_writable(gateway, peer);
+        }
+    }
+
+    fn report_writable(&mut self, gateway: usize, peer: ReplicaId) {
+        self.timeline.count("writable");
+        self.report(gateway, Link::Writable(peer));
+    }
+
+    fn report(&mut self, gateway: usize, link: Link) {
+        self.mesh.handle(self.timeline, gateway, Input::Link(link));
+    }
+}
