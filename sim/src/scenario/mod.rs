@@ -36,6 +36,7 @@ pub use checks::Checks;
 pub(crate) use checks::{AGREEMENT_US, PENDING_NUMBERS};
 pub(crate) use cut::has_node;
 pub use cut::{Cut, Span};
+pub(crate) use draw::{draw_scheduling, is_scheduling_seed};
 pub use fault::{Event, Fault, PathFault, Process};
 pub use links::{LinkPlan, MILLION, NetworkPlan, PathOverride, SendQueuePlan};
 pub use method::Method;

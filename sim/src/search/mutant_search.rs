@@ -11,7 +11,7 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use crate::compare::{RandomScenario, Twin, TwinRun};
-use crate::scenario::Plan;
+use crate::scenario::{Plan, is_scheduling_seed};
 use crate::search::mutant::{FoundBy, Mutant};
 use crate::search::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::world::{RunOptions, World};
@@ -119,7 +119,7 @@ fn can_trigger(mutant: Mutant, seed: u64) -> bool {
         | "retry-skips-admission"
         | "outage-empties-queue"
         | "failed-read-published"
-        | "usage-not-reconciled" => Plan::is_scheduling_seed(plan.seed),
+        | "usage-not-reconciled" => is_scheduling_seed(plan.seed),
         _ => true,
     }
 }

@@ -18,7 +18,7 @@ use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
 use crate::check::trace::panic_text;
 use crate::check::trace::{Collector, Tracer, first_difference};
-use crate::scenario::Plan;
+use crate::scenario::{Plan, is_scheduling_seed};
 use crate::search::convergence_times::ConvergenceTimes;
 use crate::world::{Outcome, RunOptions, World};
 
@@ -99,7 +99,7 @@ impl Report {
         self.ops.insert(seed, outcome.ops);
         // A scheduling run ends with a backlog, so its time would measure the engines rather than the mesh.
         if let Some(ms) = outcome.converged_ms
-            && !Plan::is_scheduling_seed(seed)
+            && !is_scheduling_seed(seed)
         {
             self.convergence.record(seed, ms);
         }

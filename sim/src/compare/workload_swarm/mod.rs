@@ -19,9 +19,9 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::run::SeedResults;
-use super::{Method, MethodResults, Period, Results, RunError, measure};
-use crate::scenario::Plan;
+use super::{MethodResults, Period, Results, RunError, measure};
 use crate::scenario::file::{Overrides, Scenario, to_toml};
+use crate::scenario::{Method, Plan, draw_scheduling};
 use template::ScenarioTemplate;
 
 pub use gap::{Gap, Measure};
@@ -201,7 +201,7 @@ impl RandomScenario {
                 seed,
                 load: None,
                 features: vec!["slow engines"],
-                toml: to_toml(&Plan::draw_scheduling(seed), "Tenants on slow engines."),
+                toml: to_toml(&draw_scheduling(seed), "Tenants on slow engines."),
             });
         }
 

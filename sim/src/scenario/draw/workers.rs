@@ -6,6 +6,7 @@
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
 use super::LONG_RUN_MS_MIN;
+use super::seeds::has_long_cut;
 use crate::kernel::Random;
 use crate::scenario::{CachePlan, Cut, Fault, FeedPlan, Plan};
 use covey_engine::Group;
@@ -14,241 +15,239 @@ use covey_engine::Group;
 const FEED_WORKERS_MAX: usize = 12;
 const FEED_FAULTS_MS_MAX: u64 = 20_000;
 
-impl Plan {
-    /// Draws engine restarts, and faults that make them hard to detect. Gateways detect a restart by probing the
-    /// worker's boot ID, which identifies its process.
-    pub(super) fn draw_engine_restarts(&mut self) {
-        if let Some(mut random) = self.enable_with_chance("engines", 0.5) {
-            for _ in 0..random.between(1, 4) {
-                let at_ms = self.draw_time_ms(&mut random);
-                let worker = random.index(self.workers);
-                self.schedule(at_ms, Fault::WorkerRestart { worker });
-            }
-        }
-
-        // An engine restarts with a boot ID that it has used before.
-        if let Some(mut random) = self.enable_with_chance("tokens", 0.5) {
-            let at_ms = self.draw_time_ms(&mut random);
-            let worker = random.index(self.workers);
-            let process = random.below(3);
-            self.schedule(at_ms, Fault::WorkerOldBootId { worker, process });
-        }
-
-        // Two engines respond at the same address, so the boot ID flaps.
-        if let Some(mut random) = self.enable_with_chance("token-flaps", 0.5) {
-            let at_ms = self.draw_time_ms(&mut random);
-            let worker = random.index(self.workers);
-            let for_ms = random.log_uniform_int(300, 8_000);
-            self.schedule(at_ms, Fault::WorkerFlap { worker, for_ms });
-        }
-
-        if let Some(mut random) = self.enable_with_chance("probes", 0.5) {
-            self.probe_delay_ms = random.log_uniform_int(400, 8_000);
+/// Draws engine restarts, and faults that make them hard to detect. Gateways detect a restart by probing the
+/// worker's boot ID, which identifies its process.
+pub(super) fn draw_engine_restarts(plan: &mut Plan) {
+    if let Some(mut random) = plan.enable_with_chance("engines", 0.5) {
+        for _ in 0..random.between(1, 4) {
+            let at_ms = plan.draw_time_ms(&mut random);
+            let worker = random.index(plan.workers);
+            plan.schedule(at_ms, Fault::WorkerRestart { worker });
         }
     }
 
-    /// Enables KV events in some plans, along with varied cache layouts, delivery faults and broken subscriptions.
-    pub(super) fn draw_feeds(&mut self) {
-        if self.faults_ms > FEED_FAULTS_MS_MAX || self.workers > FEED_WORKERS_MAX {
-            return;
-        }
-        let Some(mut random) = self.enable_with_chance("feeds", 0.4) else {
-            return;
-        };
-
-        let mut feeds = FeedPlan {
-            batch_ms: random.log_uniform_int(15, 200),
-            copies: random.log_uniform_int(8, 120),
-            retained_batches: random.log_uniform_int(2, 2_000),
-            delay_ms: random.log_uniform_int(1, 30),
-            ..FeedPlan::RELIABLE
-        };
-        draw_delivery_faults(&mut feeds, &mut self.random_stream("feed-faults"));
-        self.feeds = Some(feeds);
-
-        if let Some(mut random) = self.enable_with_chance("caches", 0.6) {
-            let layouts = random.between(1, 3);
-            self.caches = (0..layouts).map(|_| draw_cache(&mut random)).collect();
-        }
-
-        if let Some(mut random) = self.enable_with_chance("subscriptions", 0.5) {
-            for _ in 0..random.between(1, 6) {
-                let at_ms = self.draw_time_ms(&mut random);
-                let node = random.index(self.nodes);
-                let worker = random.index(self.workers);
-                self.schedule(at_ms, Fault::Unsubscribe { node, worker });
-            }
-        }
-
-        self.draw_invalidations();
+    // An engine restarts with a boot ID that it has used before.
+    if let Some(mut random) = plan.enable_with_chance("tokens", 0.5) {
+        let at_ms = plan.draw_time_ms(&mut random);
+        let worker = random.index(plan.workers);
+        let process = random.below(3);
+        plan.schedule(at_ms, Fault::WorkerOldBootId { worker, process });
     }
 
-    /// Draws workers that service discovery reports to only some of the gateways.
-    pub(super) fn draw_partial_discovery(&mut self) {
-        let Some(mut random) = self.enable_with_chance("lists", 0.25) else {
-            return;
-        };
-
-        for _ in 0..random.between(1, 2 * self.workers as u64) {
-            let at_ms = self.draw_time_ms(&mut random);
-            let worker = random.index(self.workers);
-
-            let mut node_mask = 0;
-            for _ in 0..random.log_uniform_int(1, self.nodes as u64) {
-                node_mask |= 1 << random.index(self.nodes);
-            }
-            self.schedule(
-                at_ms,
-                Fault::ListedBy {
-                    worker,
-                    nodes: node_mask,
-                },
-            );
-        }
+    // Two engines respond at the same address, so the boot ID flaps.
+    if let Some(mut random) = plan.enable_with_chance("token-flaps", 0.5) {
+        let at_ms = plan.draw_time_ms(&mut random);
+        let worker = random.index(plan.workers);
+        let for_ms = random.log_uniform_int(300, 8_000);
+        plan.schedule(at_ms, Fault::WorkerFlap { worker, for_ms });
     }
 
-    /// Cuts the mesh in two for up to four minutes, and gives the two sides different worker lists.
-    pub(super) fn draw_long_cut(&mut self) {
-        if !Self::has_long_cut(self.seed) || self.faults_ms < LONG_RUN_MS_MIN {
-            return;
-        }
+    if let Some(mut random) = plan.enable_with_chance("probes", 0.5) {
+        plan.probe_delay_ms = random.log_uniform_int(400, 8_000);
+    }
+}
 
-        let mut random = self.random_stream("long cut");
-        let all = (1 << self.nodes) - 1;
-        let side = random.between(1, all - 1);
-        let at_ms = random.between(5_000, self.faults_ms / 6);
+/// Enables KV events in some plans, along with varied cache layouts, delivery faults and broken subscriptions.
+pub(super) fn draw_feeds(plan: &mut Plan) {
+    if plan.faults_ms > FEED_FAULTS_MS_MAX || plan.workers > FEED_WORKERS_MAX {
+        return;
+    }
+    let Some(mut random) = plan.enable_with_chance("feeds", 0.4) else {
+        return;
+    };
 
-        for worker in 0..self.workers {
-            // A list either differs from the start, or changes shortly before or during the cut.
-            let listed_ms = if random.chance(0.7) {
-                0
-            } else {
-                random.below(2 * at_ms)
-            };
-            let nodes = [side, all ^ side, all][random.index(3)];
-            self.schedule(listed_ms, Fault::ListedBy { worker, nodes });
-        }
+    let mut feeds = FeedPlan {
+        batch_ms: random.log_uniform_int(15, 200),
+        copies: random.log_uniform_int(8, 120),
+        retained_batches: random.log_uniform_int(2, 2_000),
+        delay_ms: random.log_uniform_int(1, 30),
+        ..FeedPlan::RELIABLE
+    };
+    draw_delivery_faults(&mut feeds, &mut plan.random_stream("feed-faults"));
+    plan.feeds = Some(feeds);
 
-        let cut = Cut::Split { side };
-        let for_ms = self.faults_ms - at_ms - random.below(5_000);
-        self.schedule(at_ms, Fault::Cut { cut, for_ms });
+    if let Some(mut random) = plan.enable_with_chance("caches", 0.6) {
+        let layouts = random.between(1, 3);
+        plan.caches = (0..layouts).map(|_| draw_cache(&mut random)).collect();
     }
 
-    /// Draws how many in-flight prompt hashes a gateway announces per worker. Some plans exceed the mesh's limit.
-    pub(super) fn draw_pending(&mut self) {
-        if let Some(mut random) = self.enable_with_chance("pending", 0.7) {
-            let limit = PENDING_HASHES_PER_WORKER_MAX as u64;
-            self.pending_hashes_max = if random.chance(0.3) {
-                random.between(limit + 1, limit + 100)
-            } else {
-                random.log_uniform_int(1, limit)
-            };
-        }
-    }
-
-    /// Draws operator commands that discard everything the mesh knows about a running worker's cache.
-    fn draw_invalidations(&mut self) {
-        let Some(mut random) = self.enable_with_chance("raises", 0.5) else {
-            return;
-        };
-
-        for _ in 0..random.between(1, 3) {
-            // Half of the commands come just before the engines stop, when no later event can mask a lost operation.
-            let any_time_ms = self.draw_time_ms(&mut random);
-            let near_end_ms = self.faults_ms - random.below(100);
-            let at_ms = if random.chance(0.5) {
-                any_time_ms
-            } else {
-                near_end_ms
-            };
-
-            let node = random.index(self.nodes);
-            let worker = random.index(self.workers);
-            self.schedule(at_ms, Fault::Raise { node, worker });
-        }
-    }
-
-    /// Draws workers that temporarily disappear from service discovery, and deployments that replace workers.
-    pub(super) fn draw_removals(&mut self) {
-        if let Some(mut random) = self.enable_with_chance("removals", 0.5) {
-            let removals_max = (self.workers as u64 / 3).max(2);
-            for _ in 0..random.log_uniform_int(1, removals_max) {
-                let at_ms = self.draw_time_ms(&mut random);
-                let worker = random.index(self.workers);
-                let for_ms = random.log_uniform_int(50, 6_000);
-                self.schedule(at_ms, Fault::Remove { worker, for_ms });
-            }
-        }
-
-        if let Some(mut random) = self.enable_with_chance("deployments", 0.4) {
-            for _ in 0..random.between(1, 5) {
-                let at_ms = self.draw_time_ms(&mut random);
-                let worker = random.index(self.workers);
-                let deployment = Fault::Deploy {
-                    worker,
-                    count: random.between(1, (self.workers - worker) as u64) as usize,
-                    is_reported: random.chance(0.7),
-                };
-                self.schedule(at_ms, deployment);
-            }
-        }
-    }
-
-    /// Sometimes disables workers, and enables some of them again. Clients would be left without workers.
-    pub(super) fn draw_disabled_workers(&mut self) {
-        let Some(mut random) = self.enable_with_chance("disabled workers", 0.3) else {
-            return;
-        };
-        if self.serving.is_some() {
-            return;
-        }
-
+    if let Some(mut random) = plan.enable_with_chance("subscriptions", 0.5) {
         for _ in 0..random.between(1, 6) {
-            let at_ms = self.draw_time_ms(&mut random);
-            let command = Fault::Disable {
-                node: random.index(self.nodes),
-                worker: random.index(self.workers),
-                is_set: random.chance(0.75),
-            };
-            self.schedule(at_ms, command);
+            let at_ms = plan.draw_time_ms(&mut random);
+            let node = random.index(plan.nodes);
+            let worker = random.index(plan.workers);
+            plan.schedule(at_ms, Fault::Unsubscribe { node, worker });
         }
     }
 
-    /// Draws operator commands that set or remove a worker label.
-    pub(super) fn draw_labels(&mut self) {
-        let Some(mut random) = self.enable_with_chance("labels", 0.5) else {
-            return;
+    draw_invalidations(plan);
+}
+
+/// Draws workers that service discovery reports to only some of the gateways.
+pub(super) fn draw_partial_discovery(plan: &mut Plan) {
+    let Some(mut random) = plan.enable_with_chance("lists", 0.25) else {
+        return;
+    };
+
+    for _ in 0..random.between(1, 2 * plan.workers as u64) {
+        let at_ms = plan.draw_time_ms(&mut random);
+        let worker = random.index(plan.workers);
+
+        let mut node_mask = 0;
+        for _ in 0..random.log_uniform_int(1, plan.nodes as u64) {
+            node_mask |= 1 << random.index(plan.nodes);
+        }
+        plan.schedule(
+            at_ms,
+            Fault::ListedBy {
+                worker,
+                nodes: node_mask,
+            },
+        );
+    }
+}
+
+/// Cuts the mesh in two for up to four minutes, and gives the two sides different worker lists.
+pub(super) fn draw_long_cut(plan: &mut Plan) {
+    if !has_long_cut(plan.seed) || plan.faults_ms < LONG_RUN_MS_MIN {
+        return;
+    }
+
+    let mut random = plan.random_stream("long cut");
+    let all = (1 << plan.nodes) - 1;
+    let side = random.between(1, all - 1);
+    let at_ms = random.between(5_000, plan.faults_ms / 6);
+
+    for worker in 0..plan.workers {
+        // A list either differs from the start, or changes shortly before or during the cut.
+        let listed_ms = if random.chance(0.7) {
+            0
+        } else {
+            random.below(2 * at_ms)
+        };
+        let nodes = [side, all ^ side, all][random.index(3)];
+        plan.schedule(listed_ms, Fault::ListedBy { worker, nodes });
+    }
+
+    let cut = Cut::Split { side };
+    let for_ms = plan.faults_ms - at_ms - random.below(5_000);
+    plan.schedule(at_ms, Fault::Cut { cut, for_ms });
+}
+
+/// Draws how many in-flight prompt hashes a gateway announces per worker. Some plans exceed the mesh's limit.
+pub(super) fn draw_pending(plan: &mut Plan) {
+    if let Some(mut random) = plan.enable_with_chance("pending", 0.7) {
+        let limit = PENDING_HASHES_PER_WORKER_MAX as u64;
+        plan.pending_hashes_max = if random.chance(0.3) {
+            random.between(limit + 1, limit + 100)
+        } else {
+            random.log_uniform_int(1, limit)
+        };
+    }
+}
+
+/// Draws operator commands that discard everything the mesh knows about a running worker's cache.
+fn draw_invalidations(plan: &mut Plan) {
+    let Some(mut random) = plan.enable_with_chance("raises", 0.5) else {
+        return;
+    };
+
+    for _ in 0..random.between(1, 3) {
+        // Half of the commands come just before the engines stop, when no later event can mask a lost operation.
+        let any_time_ms = plan.draw_time_ms(&mut random);
+        let near_end_ms = plan.faults_ms - random.below(100);
+        let at_ms = if random.chance(0.5) {
+            any_time_ms
+        } else {
+            near_end_ms
         };
 
-        for _ in 0..random.between(1, 6) {
-            let at_ms = self.draw_time_ms(&mut random);
-            let change = Fault::Label {
-                node: random.index(self.nodes),
-                worker: random.index(self.workers),
-                is_set: random.chance(0.6),
-            };
-            self.schedule(at_ms, change);
+        let node = random.index(plan.nodes);
+        let worker = random.index(plan.workers);
+        plan.schedule(at_ms, Fault::Raise { node, worker });
+    }
+}
+
+/// Draws workers that temporarily disappear from service discovery, and deployments that replace workers.
+pub(super) fn draw_removals(plan: &mut Plan) {
+    if let Some(mut random) = plan.enable_with_chance("removals", 0.5) {
+        let removals_max = (plan.workers as u64 / 3).max(2);
+        for _ in 0..random.log_uniform_int(1, removals_max) {
+            let at_ms = plan.draw_time_ms(&mut random);
+            let worker = random.index(plan.workers);
+            let for_ms = random.log_uniform_int(50, 6_000);
+            plan.schedule(at_ms, Fault::Remove { worker, for_ms });
         }
     }
 
-    /// Draws changes to a worker's reported cache size, and an operator command that makes the mesh forget which
-    /// prompts it routed to a worker.
-    pub(super) fn draw_capacities(&mut self) {
-        if let Some(mut random) = self.enable_with_chance("capacities", 0.5) {
-            for _ in 0..random.between(1, 4) {
-                let at_ms = self.draw_time_ms(&mut random);
-                let worker = random.index(self.workers);
-                let tokens = random.log_uniform_int(64, self.capacity_tokens.max(64) * 4);
-                self.schedule(at_ms, Fault::Capacity { worker, tokens });
-            }
+    if let Some(mut random) = plan.enable_with_chance("deployments", 0.4) {
+        for _ in 0..random.between(1, 5) {
+            let at_ms = plan.draw_time_ms(&mut random);
+            let worker = random.index(plan.workers);
+            let deployment = Fault::Deploy {
+                worker,
+                count: random.between(1, (plan.workers - worker) as u64) as usize,
+                is_reported: random.chance(0.7),
+            };
+            plan.schedule(at_ms, deployment);
         }
+    }
+}
 
-        if let Some(mut random) = self.enable_with_chance("resets", 0.5) {
-            let at_ms = self.draw_time_ms(&mut random);
-            let node = random.index(self.nodes);
-            let worker = random.index(self.workers);
-            self.schedule(at_ms, Fault::Reset { node, worker });
+/// Sometimes disables workers, and enables some of them again. Clients would be left without workers.
+pub(super) fn draw_disabled_workers(plan: &mut Plan) {
+    let Some(mut random) = plan.enable_with_chance("disabled workers", 0.3) else {
+        return;
+    };
+    if plan.serving.is_some() {
+        return;
+    }
+
+    for _ in 0..random.between(1, 6) {
+        let at_ms = plan.draw_time_ms(&mut random);
+        let command = Fault::Disable {
+            node: random.index(plan.nodes),
+            worker: random.index(plan.workers),
+            is_set: random.chance(0.75),
+        };
+        plan.schedule(at_ms, command);
+    }
+}
+
+/// Draws operator commands that set or remove a worker label.
+pub(super) fn draw_labels(plan: &mut Plan) {
+    let Some(mut random) = plan.enable_with_chance("labels", 0.5) else {
+        return;
+    };
+
+    for _ in 0..random.between(1, 6) {
+        let at_ms = plan.draw_time_ms(&mut random);
+        let change = Fault::Label {
+            node: random.index(plan.nodes),
+            worker: random.index(plan.workers),
+            is_set: random.chance(0.6),
+        };
+        plan.schedule(at_ms, change);
+    }
+}
+
+/// Draws changes to a worker's reported cache size, and an operator command that makes the mesh forget which
+/// prompts it routed to a worker.
+pub(super) fn draw_capacities(plan: &mut Plan) {
+    if let Some(mut random) = plan.enable_with_chance("capacities", 0.5) {
+        for _ in 0..random.between(1, 4) {
+            let at_ms = plan.draw_time_ms(&mut random);
+            let worker = random.index(plan.workers);
+            let tokens = random.log_uniform_int(64, plan.capacity_tokens.max(64) * 4);
+            plan.schedule(at_ms, Fault::Capacity { worker, tokens });
         }
+    }
+
+    if let Some(mut random) = plan.enable_with_chance("resets", 0.5) {
+        let at_ms = plan.draw_time_ms(&mut random);
+        let node = random.index(plan.nodes);
+        let worker = random.index(plan.workers);
+        plan.schedule(at_ms, Fault::Reset { node, worker });
     }
 }
 
