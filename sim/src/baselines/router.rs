@@ -8,13 +8,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use covey_engine::{Engine, Hit, Job};
+
 use super::active_blocks::ActiveBlocks;
 use super::prefix_lru::PrefixLru;
 use super::rules::{Query, Rule, WorkerState};
 use crate::kernel::Random;
 use crate::scenario::{Method, Plan, Serving, WorkerGroup, WorkerRole};
 use crate::workload::ClientRequest;
-use covey_engine::{Engine, Hit, Job};
 
 /// A floor for the request count in DualMap's hot-prefix threshold, so that the first prefixes do not look hot.
 const REQUESTS_MIN: u64 = 200;

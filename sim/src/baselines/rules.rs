@@ -6,10 +6,10 @@
 
 use std::cmp::Reverse;
 
+use covey_engine::Backlog;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::scenario::Method;
-use covey_engine::Backlog;
 
 /// A baseline's routing algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

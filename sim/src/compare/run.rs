@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use rayon::prelude::*;
 use serde::Serialize;
 
+use super::CheckResults;
 use super::measure::{InvariantError, measure};
 use super::results::Results;
-use super::{CheckResults, Method};
+use crate::scenario::Method;
 use crate::scenario::file::{Expectation, Scenario, Verdict};
 use crate::world::World;
 

@@ -25,11 +25,11 @@ mod zone;
 use std::collections::BTreeSet;
 
 use covey_crdt::limits::TOMBSTONES_MAX;
+use covey_engine::Group;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
 
 use crate::workload::Traffic;
-use covey_engine::Group;
 
 pub use autoscaler::{AutoscalerPlan, ScalingMetric};
 pub use checks::Checks;

@@ -6,8 +6,7 @@ use covey_router::workers::{Description, ModelCard};
 use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
-use super::{AutoscalerPlan, CachePlan, Zone};
-use crate::scenario::Method;
+use super::{AutoscalerPlan, CachePlan, Method, Zone};
 use crate::workload::{ClientPlan, MODEL, Source};
 
 /// The smallest block size. A simulated block's first two tokens encode its ID.

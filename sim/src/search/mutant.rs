@@ -3,7 +3,8 @@
 //! Each mutant is a named switch in the protocol code that disables one rule and leaves its fallbacks intact. Labels
 //! such as P1 and R5 refer to the numbered rules in `mesh/PROTOCOL.md`.
 
-use crate::compare::{Method, Twin};
+use crate::compare::Twin;
+use crate::scenario::Method;
 
 const LEAST_CONNECTIONS: Twin = Twin::Method(Method::LeastConnections);
 

@@ -10,10 +10,10 @@ use covey_mesh::limits::Sizes;
 use rayon::prelude::*;
 use serde::Serialize;
 
+use super::mutant::{FoundBy, Mutant};
+use super::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::compare::{RandomScenario, Twin, TwinRun};
 use crate::scenario::{Plan, is_scheduling_seed};
-use crate::search::mutant::{FoundBy, Mutant};
-use crate::search::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::world::{RunOptions, World};
 
 /// A run that reaches this many events is aborted as endless. The largest runs without a mutant have a tenth as many.

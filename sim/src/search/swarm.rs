@@ -14,12 +14,11 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
+use super::convergence_times::ConvergenceTimes;
 use crate::check::coverage_counters;
 use crate::check::invariants::Violation;
-use crate::check::trace::panic_text;
-use crate::check::trace::{Collector, Tracer, first_difference};
+use crate::check::trace::{Collector, Tracer, first_difference, panic_text};
 use crate::scenario::{Plan, is_scheduling_seed};
-use crate::search::convergence_times::ConvergenceTimes;
 use crate::world::{Outcome, RunOptions, World};
 
 /// The seeds that `make check` runs.

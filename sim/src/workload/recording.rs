@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use covey_engine::TOKEN_BYTES;
 use serde::Deserialize;
 
 use super::error::{TraceError, TraceProblem};
 use super::session::{Message, Prompts, Session, Turn, Workload};
 use crate::workload::lines;
-use covey_engine::TOKEN_BYTES;
 
 /// Replaces an empty response, because engines generate at least one token. Responses can be empty because recordings
 /// omit tool calls.

@@ -6,12 +6,12 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use covey_engine::TOKEN_BYTES;
 use serde::Serialize;
 
 use super::corpus::{FILES, SYSTEM_PROMPT};
 use super::generate::{SessionSpec, Shape, TurnSpec};
 use crate::kernel::Random;
-use covey_engine::TOKEN_BYTES;
 
 /// Bytes that the engine model's chat template adds to each message, excluding the role name.
 const TEMPLATE_BYTES: usize = "<|im_start|>\n<|im_end|>\n".len();

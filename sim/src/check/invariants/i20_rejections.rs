@@ -12,7 +12,7 @@ use super::Violation;
 /// A valid request that a router has rejected, and the ground truth at that moment.
 #[derive(Clone, Debug)]
 pub struct RejectedRequest {
-    /// The request's index in [`crate::world::World::served`].
+    /// The request's index among all requests of the run, in arrival order.
     pub request: usize,
     /// The virtual time of the rejection.
     pub at: Duration,

@@ -1,7 +1,7 @@
 //! The invariant checkers. Each file is named after the number of the invariant that it checks.
 //!
 //! A checker inspects a snapshot and returns the violations that it finds. Unit tests that corrupt a correct snapshot, or
-//! [mutants](crate::search::mutant), show that the checker notices.
+//! mutants (deliberate bugs in the protocol), show that the checker notices.
 
 #[cfg(test)]
 mod fixture;

@@ -17,12 +17,12 @@ use std::ops::RangeInclusive;
 use rayon::prelude::*;
 use serde::Serialize;
 
-use super::Method;
 use super::measure::{InvariantError, Run, measure, run_options};
 use super::results::{Results, WorkloadResults};
 use super::run::{MethodResults, SeedResults};
 use super::search::Search;
 use super::statistics::{deviation, mean};
+use crate::scenario::Method;
 use crate::scenario::file::{Description, FileError, Scenario, WORKERS_MAX};
 use crate::workload::Traffic;
 

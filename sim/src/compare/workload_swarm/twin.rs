@@ -8,10 +8,8 @@ use std::str::FromStr;
 use clap::ValueEnum as _;
 use serde::{Serialize, Serializer};
 
-use crate::scenario::Method;
 use crate::scenario::file::{START_MS, Scenario};
-use crate::scenario::{Fault, NetworkPlan, Plan, Serving};
-use crate::world::Checks;
+use crate::scenario::{Checks, Fault, Method, NetworkPlan, Plan, Serving};
 
 /// How long clients may still notice a fault after it has ended, while queues drain and caches fill again. Rate limits
 /// also remember a minute.

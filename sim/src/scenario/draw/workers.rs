@@ -3,13 +3,13 @@
 //! Each fault class is enabled independently, and draws from a separate random stream. A *node* is a gateway, and a
 //! *feed* is a worker's stream of KV events.
 
+use covey_engine::Group;
 use covey_mesh::limits::PENDING_HASHES_PER_WORKER_MAX;
 
 use super::LONG_RUN_MS_MIN;
 use super::seeds::has_long_cut;
 use crate::kernel::Random;
 use crate::scenario::{CachePlan, Cut, Fault, FeedPlan, Plan};
-use covey_engine::Group;
 
 /// Larger or longer runs get no KV events, because they would take too long to simulate.
 const FEED_WORKERS_MAX: usize = 12;

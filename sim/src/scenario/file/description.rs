@@ -21,9 +21,7 @@ use super::{
     EngineProfile, Overrides, START_MS, Scenario, advanced, autoscaler, decode, groups, network,
     recorded_fleet, version,
 };
-use crate::scenario::Checks;
-use crate::scenario::Method;
-use crate::scenario::{Plan, SavePlan, Serving, WorkerGroup, Zone};
+use crate::scenario::{Checks, Method, Plan, SavePlan, Serving, WorkerGroup, Zone};
 use crate::workload::trace::Trace;
 use crate::workload::{Arrivals, Source, Traffic};
 

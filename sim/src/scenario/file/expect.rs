@@ -8,8 +8,7 @@ use serde_json::Value;
 
 use super::error::{KeyError, suggest};
 use super::quantity::{Bandwidth, duration, number, rate_per_s, text_of};
-use crate::scenario::Checks;
-use crate::scenario::Method;
+use crate::scenario::{Checks, Method};
 use crate::workload::Traffic;
 
 /// Each comparison operator and the orderings that satisfy it. Longer operators come first, because `<` is a prefix of

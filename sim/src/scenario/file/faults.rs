@@ -15,8 +15,7 @@ use super::network::PathKeys;
 use super::outages::{Outage, Outages};
 use super::quantity::{Time, text_of};
 use super::targets::{FleetSize, Role, Targets};
-use crate::scenario::Process;
-use crate::scenario::{Cut, Event, Fault, Span};
+use crate::scenario::{Cut, Event, Fault, Process, Span};
 
 /// The default recovery time after a fault, before the next fault starts or the run ends.
 pub const FAULT_RECOVERY_MS: u64 = 5_000;

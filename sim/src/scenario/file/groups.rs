@@ -14,9 +14,8 @@ use super::error::{KeyError, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
 use super::network::check_known_zone;
 use super::quantity::Time;
-use crate::scenario::Method;
 use crate::scenario::serving::BLOCK_TOKENS_MIN;
-use crate::scenario::{CachePlan, EnginePlan, WorkerGroup, WorkerRole};
+use crate::scenario::{CachePlan, EnginePlan, Method, WorkerGroup, WorkerRole};
 use crate::workload::{MODEL, Traffic};
 
 /// The maximum fleet size.

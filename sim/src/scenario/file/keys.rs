@@ -6,6 +6,7 @@
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
+use covey_engine::Group;
 use covey_roofline::{KvPrecision, WeightPrecision};
 use covey_router::Tuning;
 use serde::Deserialize;
@@ -13,11 +14,9 @@ use serde_json::{Map, Value};
 
 use super::expect::ExpectKeys;
 use super::quantity::{Bandwidth, Fraction, Offset, Rate, Time};
-use crate::scenario::Method;
-use crate::scenario::{EnginePlan, ScalingMetric, WorkerRole};
+use crate::scenario::{EnginePlan, Method, ScalingMetric, WorkerRole};
 use crate::workload::OnFailure;
 use crate::workload::generate::Kind;
-use covey_engine::Group;
 
 /// The top level of a file.
 #[derive(Debug, Deserialize)]

@@ -37,9 +37,7 @@ use std::path::Path;
 
 use covey_router::Slo;
 
-use super::{Plan, WorkerGroup};
-use crate::scenario::Checks;
-use crate::scenario::Method;
+use super::{Checks, Method, Plan, WorkerGroup};
 
 pub use advanced::to_toml;
 pub use description::Description;

@@ -12,8 +12,7 @@ use serde_json::Value;
 
 use super::error::suggest;
 use super::quantity::text_of;
-use crate::scenario::Process;
-use crate::scenario::{Span, WorkerGroup, Zone};
+use crate::scenario::{Process, Span, WorkerGroup, Zone};
 
 /// The kind of process that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,8 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Shrinker;
-use crate::scenario::Method;
-use crate::scenario::{CachePlan, EnginePlan, LinkPlan, Plan};
+use crate::scenario::{CachePlan, EnginePlan, LinkPlan, Method, Plan};
 
 /// Top-level fields that another pass handles, or for which a smaller value is not simpler.
 const EXCLUDED_FIELDS: &[&str] = &[
