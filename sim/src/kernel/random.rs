@@ -99,13 +99,10 @@ impl Random {
         self.log_uniform(from as f64, to as f64 + 0.999) as u64
     }
 
-    /// Returns `value` with a random sign.
-    pub fn sign(&mut self, value: u64) -> i64 {
-        if self.chance(0.5) {
-            value as i64
-        } else {
-            -(value as i64)
-        }
+    /// Returns an integer with a log-uniform magnitude between `from` and `to`, and a random sign.
+    pub fn log_uniform_signed(&mut self, from: u64, to: u64) -> i64 {
+        let value = self.log_uniform_int(from, to) as i64;
+        if self.chance(0.5) { value } else { -value }
     }
 
     /// Shuffles a list with the Fisher-Yates algorithm.

@@ -122,6 +122,12 @@ pub enum Cut {
 }
 
 impl Cut {
+    /// Returns the split between these gateways and all others. Their numbers must be distinct and below 64.
+    pub(super) fn around(nodes: impl IntoIterator<Item = usize>) -> Self {
+        let side = nodes.into_iter().map(|node| 1 << node).sum();
+        Self::Split { side }
+    }
+
     /// Returns whether the partition blocks frames from `sender` to `receiver`.
     #[must_use]
     pub const fn stops(self, sender: usize, receiver: usize) -> bool {

@@ -67,19 +67,10 @@ pub(super) fn draw_zones(plan: &mut Plan) {
     }
 
     if random.chance(0.5) {
-        let side = zones[random.index(count)]
-            .nodes()
-            .map(|node| 1 << node)
-            .sum();
+        let cut = Cut::around(zones[random.index(count)].nodes());
         let at_ms = plan.draw_time_ms(&mut random);
         let for_ms = random.log_uniform_int(500, plan.faults_ms);
-        plan.schedule(
-            at_ms,
-            Fault::Cut {
-                cut: Cut::Split { side },
-                for_ms,
-            },
-        );
+        plan.schedule(at_ms, Fault::Cut { cut, for_ms });
     }
 }
 
@@ -89,12 +80,7 @@ pub(super) fn draw_send_queues(plan: &mut Plan) {
         return;
     };
 
-    let mut nodes = Vec::new();
-    for node in 0..plan.nodes {
-        if random.chance(0.5) {
-            nodes.push(node);
-        }
-    }
+    let mut nodes: Vec<_> = (0..plan.nodes).filter(|_| random.chance(0.5)).collect();
     if nodes.is_empty() {
         nodes.push(random.index(plan.nodes));
     }

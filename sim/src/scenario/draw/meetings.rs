@@ -3,11 +3,11 @@
 //!
 //! A time counts as established after a minute, so these runs are long. They have little traffic, which keeps them cheap.
 
+use super::nodes::YEAR_MS;
 use super::workers;
 use crate::kernel::Random;
 use crate::scenario::{Cut, Fault, Plan, SavePlan};
 
-const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 /// The time from the last start or healed cut until the faults end.
 const AFTERMATH_MS: u64 = 5_000;
 
@@ -91,8 +91,7 @@ fn draw_late_side(plan: &mut Plan, random: &mut Random) -> u64 {
 
     // The late side is either young, or established.
     let for_ms = [random.between(2_000, 50_000), 75_000][random.index(2)];
-    let side = (1 << early_nodes) - 1;
-    let cut = Cut::Split { side };
+    let cut = Cut::around(0..early_nodes);
     plan.schedule(late_ms - 1, Fault::Cut { cut, for_ms });
     late_ms + for_ms
 }
@@ -118,6 +117,5 @@ fn draw_worker_history(plan: &mut Plan, random: &mut Random) {
 }
 
 fn draw_clock_error_ms(random: &mut Random) -> i64 {
-    let magnitude = random.log_uniform_int(4_000, YEAR_MS);
-    random.sign(magnitude)
+    random.log_uniform_signed(4_000, YEAR_MS)
 }

@@ -5,10 +5,11 @@
 
 use std::num::NonZeroUsize;
 
-use super::scheduling::{plain_serving, sudden_flood};
+use super::scheduling::{load_step, sudden_flood};
+use super::serving::plain_serving;
 use crate::kernel::Random;
 use crate::scenario::{DescriptionPlan, EnginePlan, Plan, Serving, WorkerGroup};
-use crate::workload::{ClientPlan, Distribution, LoadPoint, Sessions, Shape, Source, Traffic};
+use crate::workload::{ClientPlan, Distribution, Sessions, Shape, Source, Traffic};
 
 const WORKERS: usize = 2;
 /// The slots of each worker.
@@ -43,9 +44,8 @@ pub(super) fn draw_newcomers(seed: u64) -> Plan {
     };
     let mut group = WorkerGroup::new(WORKERS, CACHE_TOKENS, engine.clone());
     group.engine.description = Some(DescriptionPlan {
-        adapters: Vec::new(),
-        context_tokens: None,
         states_slots: true,
+        ..DescriptionPlan::default()
     });
 
     plan.serving = Some(Serving {
@@ -85,13 +85,6 @@ fn draw_incumbent_and_newcomers(nodes: usize, random: &mut Random, flood_ms: u64
 
     // The incumbent fills the slots, mostly without waiting. It gets its backlog just after the first newcomer.
     let factor = if random.chance(0.7) { 0.2 } else { 1.0 };
-    let at_ms = flood_ms + 500;
-    workloads[0].load = vec![
-        LoadPoint { at_ms, factor },
-        LoadPoint {
-            at_ms: at_ms + 1,
-            factor: 1.0,
-        },
-    ];
+    workloads[0].load = load_step(factor, flood_ms + 500);
     workloads
 }

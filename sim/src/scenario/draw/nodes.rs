@@ -7,19 +7,19 @@ use crate::scenario::{Broken, Cut, Defect, Fault, Plan, SavePlan, Slow};
 
 /// Extreme clock jumps: one to the year 2106, and one by half of the timestamp range.
 const EXTREME_JUMPS_MS: [i64; 2] = [4_294_967_296_000 - 1_764_000_000_000, 1 << 47];
-const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+pub(super) const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 /// Draws clock faults: offsets, drift, jumps and freezes.
 pub(super) fn draw_clocks(plan: &mut Plan) {
     if let Some(mut random) = plan.enable_with_chance("offsets", 0.5) {
         plan.offsets_ms = (0..plan.nodes)
-            .map(|_| draw_signed(&mut random, 1, 2_000))
+            .map(|_| random.log_uniform_signed(1, 2_000))
             .collect();
     }
     draw_large_offsets(plan);
     if let Some(mut random) = plan.enable_with_chance("drifts", 0.5) {
         plan.drifts_ppm = (0..plan.nodes)
-            .map(|_| draw_signed(&mut random, 1, 500))
+            .map(|_| random.log_uniform_signed(1, 500))
             .collect();
     }
 
@@ -27,7 +27,7 @@ pub(super) fn draw_clocks(plan: &mut Plan) {
         for _ in 0..random.between(1, 3) {
             let at_ms = plan.draw_time_ms(&mut random);
             let node = random.index(plan.nodes);
-            let ms = draw_signed(&mut random, 10, YEAR_MS);
+            let ms = random.log_uniform_signed(10, YEAR_MS);
             plan.schedule(at_ms, Fault::Step { node, ms });
         }
     }
@@ -68,12 +68,11 @@ fn draw_large_offsets(plan: &mut Plan) {
 
     plan.offsets_ms.resize(plan.nodes, 0);
     for &node in &nodes {
-        plan.offsets_ms[node] = draw_signed(&mut random, 1_000, YEAR_MS);
+        plan.offsets_ms[node] = random.log_uniform_signed(1_000, YEAR_MS);
     }
 
     if random.chance(0.5) {
-        let side = nodes.iter().map(|node| 1 << node).sum();
-        let cut = Cut::Split { side };
+        let cut = Cut::around(nodes);
         let for_ms = random.between(plan.faults_ms / 2, plan.faults_ms);
         plan.schedule(0, Fault::Cut { cut, for_ms });
     }
@@ -296,7 +295,7 @@ fn draw_defect(random: &mut Random) -> Defect {
         2 => Defect::NoInbound,
         3 => Defect::NoOutbound,
         4 | 5 => Defect::Clock {
-            ms: draw_signed(random, 700, 90_000),
+            ms: random.log_uniform_signed(700, 90_000),
         },
         _ => {
             let for_ms = random.log_uniform_int(20, 2_500);
@@ -304,10 +303,4 @@ fn draw_defect(random: &mut Random) -> Defect {
             Defect::Slow { every_ms, for_ms }
         }
     }
-}
-
-/// Draws a log-uniform magnitude between `min` and `max`, with a random sign.
-fn draw_signed(random: &mut Random, min: u64, max: u64) -> i64 {
-    let magnitude = random.log_uniform_int(min, max);
-    random.sign(magnitude)
 }

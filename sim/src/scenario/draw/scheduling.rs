@@ -11,13 +11,12 @@
 
 use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 
-use covey_router::Tuning;
-
 use super::seeds::is_zoned_seed;
-use super::{links, nodes, serving, zones};
+use super::serving::{self, EAGER_ADMISSION_CONTROL, plain_serving};
+use super::{links, nodes, zones};
 use crate::kernel::Random;
 use crate::scenario::{
-    Cut, DescriptionPlan, EnginePlan, Fault, Method, PathFault, Plan, Serving, WorkerGroup,
+    Cut, DescriptionPlan, EnginePlan, Fault, PathFault, Plan, Serving, WorkerGroup,
 };
 use crate::workload::{
     Arrivals, ClientPlan, LoadPoint, RequestForm, Sessions, Source, TenantLimits, Traffic,
@@ -25,8 +24,6 @@ use crate::workload::{
 
 /// The LoRA adapter that some workers have.
 const ADAPTER: &str = "tuned";
-/// When the traffic starts. By then, the gateways have found each other.
-const TRAFFIC_FROM_MS: u64 = 3_000;
 /// The fault-free time at the end of a scheduling plan, in which the gateways must come to agree again.
 const HEALED_MS: u64 = 13_000;
 
@@ -55,15 +52,11 @@ pub(crate) fn draw_scheduling(seed: u64) -> Plan {
         running_max: random.between(2, 4) as usize,
         ..EnginePlan::default()
     };
-    let eager_admission_control = Tuning {
-        gain_min: -1e6,
-        ..Tuning::DEFAULT
-    };
     plan.serving = Some(Serving {
         groups: draw_described_workers(&plan, &engine),
         admission_control: serving::draw_admission_control(&plan),
         gateway_waiting_max: random.chance(0.3).then(|| random.between(3, 16) as usize),
-        tuning: random.chance(0.4).then_some(eager_admission_control),
+        tuning: random.chance(0.4).then_some(EAGER_ADMISSION_CONTROL),
         worker_delay_ms: draw_worker_delay_ms(&plan),
         ..plain_serving(Source::Traffic(draw_tenants(&plan, &engine)), engine)
     });
@@ -144,9 +137,8 @@ pub(super) fn draw_scheduling_features(plan: &mut Plan) {
     let group_engines = serving.groups.iter_mut().map(|group| &mut group.engine);
     for engine in group_engines.chain([&mut serving.engine]) {
         engine.description = Some(DescriptionPlan {
-            adapters: vec![],
-            context_tokens: None,
             states_slots: random.chance(0.7),
+            ..DescriptionPlan::default()
         });
     }
     if let Source::Short { per_s, clients } = &mut serving.workload {
@@ -372,31 +364,6 @@ fn draw_gateway_interruptions(plan: &mut Plan, until_ms: u64) {
     }
 }
 
-/// Returns the settings that scheduling plans start from.
-pub(super) fn plain_serving(workload: Source, engine: EnginePlan) -> Serving {
-    Serving {
-        workload,
-        from_ms: TRAFFIC_FROM_MS,
-        groups: Vec::new(),
-        engine,
-        block_tokens: None,
-        runs_to_end: false,
-        method: Method::Covey,
-        admission_control: false,
-        gateway_waiting_max: None,
-        queue_timeout_ms: None,
-        assumed_cache_tokens: None,
-        tuning: None,
-        slo: None,
-        worker_delay_ms: 0,
-        has_local_clocks: true,
-        autoscaler: None,
-        zones: Vec::new(),
-        ignores_zones: false,
-        router_seed: 0,
-    }
-}
-
 /// Returns a closed loop that starts at `start_ms`. It keeps a standing queue of bounded length.
 pub(super) fn sudden_flood(clients: usize, start_ms: u64) -> Traffic {
     let mut flood = Traffic::new(
@@ -406,17 +373,17 @@ pub(super) fn sudden_flood(clients: usize, start_ms: u64) -> Traffic {
             total: None,
         },
     );
-    flood.load = vec![
-        LoadPoint {
-            at_ms: start_ms,
-            factor: 0.0,
-        },
-        LoadPoint {
-            at_ms: start_ms + 1,
-            factor: 1.0,
-        },
-    ];
+    flood.load = load_step(0.0, start_ms);
     flood
+}
+
+/// Returns a load profile that jumps from `factor` to the full load at `at_ms`.
+pub(super) fn load_step(factor: f64, at_ms: u64) -> Vec<LoadPoint> {
+    let full_load = LoadPoint {
+        at_ms: at_ms + 1,
+        factor: 1.0,
+    };
+    vec![LoadPoint { at_ms, factor }, full_load]
 }
 
 /// Draws the start and the duration of a fault that covers much of the time before `until_ms`, in milliseconds.

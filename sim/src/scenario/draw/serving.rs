@@ -4,13 +4,47 @@
 
 use covey_router::Tuning;
 
-use super::workers::draw_cache;
+use super::workers::{draw_cache, worker_down};
 use super::zones;
 use crate::kernel::Random;
 use crate::scenario::{
     AGREEMENT_US, CachePlan, EnginePlan, Fault, Method, Plan, Serving, WorkerGroup, WorkerRole,
 };
 use crate::workload::{ClientPlan, MODEL, Source};
+
+/// When the traffic starts by default. By then, the gateways have found each other.
+const TRAFFIC_FROM_MS: u64 = 3_000;
+
+/// Makes requests wait for KV cache headroom even if they gain nothing from it.
+pub(super) const EAGER_ADMISSION_CONTROL: Tuning = Tuning {
+    gain_min: -1e6,
+    ..Tuning::DEFAULT
+};
+
+/// Returns the settings that all random plans with clients start from.
+pub(super) fn plain_serving(workload: Source, engine: EnginePlan) -> Serving {
+    Serving {
+        workload,
+        from_ms: TRAFFIC_FROM_MS,
+        groups: Vec::new(),
+        engine,
+        block_tokens: None,
+        runs_to_end: false,
+        method: Method::Covey,
+        admission_control: false,
+        gateway_waiting_max: None,
+        queue_timeout_ms: None,
+        assumed_cache_tokens: None,
+        tuning: None,
+        slo: None,
+        worker_delay_ms: 0,
+        has_local_clocks: true,
+        autoscaler: None,
+        zones: Vec::new(),
+        ignores_zones: false,
+        router_seed: 0,
+    }
+}
 
 /// Gives every third seed clients and engines instead of generated operations. This resizes the fleet, so it must
 /// run before any fault is drawn.
@@ -46,36 +80,21 @@ pub(super) fn draw_serving(plan: &mut Plan) {
     // Such short requests gain nothing from waiting for KV cache headroom. Some plans make them wait anyway, so
     // that admission control is tested under faults.
     let forces_admission_control = plan.random_stream("admission").chance(0.6);
-    let tuning = forces_admission_control.then_some(Tuning {
-        gain_min: -1e6,
-        ..Tuning::DEFAULT
-    });
+    let tuning = forces_admission_control.then_some(EAGER_ADMISSION_CONTROL);
 
     let groups = draw_groups(plan, &engine);
     let clients = draw_clients(plan, tenant_rates.len(), &groups);
+    let workload = Source::Short {
+        per_s: tenant_rates,
+        clients,
+    };
     plan.serving = Some(Serving {
-        workload: Source::Short {
-            per_s: tenant_rates,
-            clients,
-        },
         groups,
-        block_tokens: None,
-        runs_to_end: false,
         from_ms: random.below(1_000),
-        engine,
-        method: Method::Covey,
         admission_control: draw_admission_control(plan),
-        assumed_cache_tokens: None,
-        slo: None,
-        worker_delay_ms: 0,
-        has_local_clocks: true,
-        autoscaler: None,
-        zones: Vec::new(),
-        ignores_zones: false,
-        router_seed: 0,
         tuning,
         gateway_waiting_max: Some(random.log_uniform_int(1, 24) as usize),
-        queue_timeout_ms: None,
+        ..plain_serving(workload, engine)
     });
 }
 
@@ -194,14 +213,7 @@ pub(super) fn draw_maintenance(plan: &mut Plan) {
             is_set: true,
         },
     );
-    plan.schedule(
-        at_ms,
-        Fault::WorkersDown {
-            worker,
-            count: 1,
-            for_ms,
-        },
-    );
+    plan.schedule(at_ms, worker_down(worker, for_ms));
 
     if random.chance(0.5) {
         let at_ms = plan.draw_time_ms(&mut random);
@@ -247,12 +259,7 @@ fn draw_health_check_faults(plan: &mut Plan) {
             plan.schedule(at_ms, Fault::FreezeOwners { worker, for_ms });
         }
         _ => {
-            let outage = Fault::WorkersDown {
-                worker,
-                count: 1,
-                for_ms,
-            };
-            plan.schedule(at_ms, outage);
+            plan.schedule(at_ms, worker_down(worker, for_ms));
             plan.schedule(at_ms, Fault::FreezeOwners { worker, for_ms });
         }
     }

@@ -251,6 +251,15 @@ pub(super) fn draw_capacities(plan: &mut Plan) {
     }
 }
 
+/// Returns the outage of a single worker.
+pub(super) const fn worker_down(worker: usize, for_ms: u64) -> Fault {
+    Fault::WorkersDown {
+        worker,
+        count: 1,
+        for_ms,
+    }
+}
+
 /// Makes KV event delivery unreliable with a random mix of jitter, loss, duplication and failed replays.
 fn draw_delivery_faults(feeds: &mut FeedPlan, random: &mut Random) {
     if random.chance(0.5) {

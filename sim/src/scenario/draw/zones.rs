@@ -3,6 +3,7 @@
 //! Only *zoned seeds* get here. They are otherwise drawn like the other plans with clients, so zones meet all other faults.
 
 use super::seeds::{is_scheduling_seed, is_zoned_seed};
+use super::workers::worker_down;
 use crate::kernel::Random;
 use crate::scenario::{Cut, Fault, FeedPlan, Method, PathOverride, Plan, Span, WorkerGroup, Zone};
 
@@ -115,10 +116,8 @@ fn draw_zoned_groups(plan: &Plan, zones: &[Zone], random: &mut Random) -> Vec<Wo
 /// Sometimes cuts a zone off, and sometimes kills all workers in a zone. `groups` has one group per worker.
 fn draw_zone_faults(plan: &mut Plan, zones: &[Zone], groups: &[WorkerGroup], until_ms: u64) {
     if let Some(mut random) = plan.enable_with_chance("zone cut off", 0.4) {
-        let gateways = zones[random.index(zones.len())].gateways;
-        let side = gateways.nodes().map(|node| 1 << node).sum();
+        let cut = Cut::around(zones[random.index(zones.len())].gateways.nodes());
         let (at_ms, for_ms) = draw_period(&mut random, until_ms);
-        let cut = Cut::Split { side };
         plan.schedule(at_ms, Fault::Cut { cut, for_ms });
     }
 
@@ -127,12 +126,7 @@ fn draw_zone_faults(plan: &mut Plan, zones: &[Zone], groups: &[WorkerGroup], unt
         let (at_ms, for_ms) = draw_period(&mut random, until_ms);
         for (worker, group) in groups.iter().enumerate() {
             if group.zone.as_ref() == Some(&zone.name) {
-                let outage = Fault::WorkersDown {
-                    worker,
-                    count: 1,
-                    for_ms,
-                };
-                plan.schedule(at_ms, outage);
+                plan.schedule(at_ms, worker_down(worker, for_ms));
             }
         }
     }
