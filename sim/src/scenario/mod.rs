@@ -29,7 +29,7 @@ use covey_engine::Group;
 use covey_mesh::limits::Sizes;
 use serde::{Deserialize, Serialize};
 
-use crate::workload::Traffic;
+use crate::workload::{Traffic, is_default};
 
 pub use autoscaler::{AutoscalerPlan, ScalingMetric};
 pub use checks::Checks;
@@ -191,11 +191,7 @@ pub struct Plan {
     #[serde(rename = "turn_blocks", default)]
     pub turn_blocks: u64,
     /// How many of a million generated placements record a stored response.
-    #[serde(
-        rename = "responses_ppm",
-        default,
-        skip_serializing_if = "serving::is_zero"
-    )]
+    #[serde(rename = "responses_ppm", default, skip_serializing_if = "is_default")]
     pub responses_ppm: u64,
     /// Warm restarts; `None` if gateways do not save their replicas.
     #[serde(rename = "saves", default, skip_serializing_if = "Option::is_none")]
@@ -222,11 +218,7 @@ pub struct SavePlan {
     #[serde(rename = "lost_disks", default)]
     pub lost_disks: u64,
     /// Bitmask of the gateways that cannot use their saved replica, and restart with only the operators' commands.
-    #[serde(
-        rename = "lost_replicas",
-        default,
-        skip_serializing_if = "serving::is_zero"
-    )]
+    #[serde(rename = "lost_replicas", default, skip_serializing_if = "is_default")]
     pub lost_replicas: u64,
 }
 

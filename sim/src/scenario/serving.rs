@@ -7,7 +7,7 @@ use covey_router::{Slo, Tuning};
 use serde::{Deserialize, Serialize};
 
 use super::{AutoscalerPlan, CachePlan, Method, Zone};
-use crate::workload::{ClientPlan, MODEL, Source};
+use crate::workload::{ClientPlan, MODEL, Source, is_default};
 
 /// The smallest block size. A simulated block's first two tokens encode its ID.
 pub(super) const BLOCK_TOKENS_MIN: u32 = 2;
@@ -33,15 +33,14 @@ pub struct Serving {
     #[serde(rename = "groups", default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<WorkerGroup>,
     /// Whether requests keep arriving after the fault phase, until every session has ended.
-    #[serde(rename = "runs_to_end")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "runs_to_end", default, skip_serializing_if = "is_default")]
     pub runs_to_end: bool,
     /// How the gateways route.
     #[serde(rename = "method", default)]
     pub method: Method,
     /// Whether admission control is on. Only the methods `covey` and `covey-events` use it.
     #[serde(rename = "admission_control")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub admission_control: bool,
     /// Maximum number of queued requests per gateway, or `None` for the production default.
     #[serde(rename = "gateway_waiting_max")]
@@ -66,7 +65,7 @@ pub struct Serving {
     pub worker_delay_ms: u64,
     /// Whether each router's monotonic clock starts with its process, instead of showing the time of the run.
     #[serde(rename = "has_local_clocks")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub has_local_clocks: bool,
     /// Starts and stops workers according to the load.
     #[serde(rename = "autoscaler")]
@@ -76,16 +75,11 @@ pub struct Serving {
     #[serde(rename = "zones", default, skip_serializing_if = "Vec::is_empty")]
     pub zones: Vec<Zone>,
     /// Whether the routers and mesh nodes are told no zones. Requests still pay the delays between zones.
-    #[serde(rename = "ignores_zones")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "ignores_zones", default, skip_serializing_if = "is_default")]
     pub ignores_zones: bool,
     /// Changes the routers' random choices, and nothing else.
-    #[serde(rename = "router_seed", default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "router_seed", default, skip_serializing_if = "is_default")]
     pub router_seed: u64,
-}
-
-pub(super) const fn is_zero(value: &u64) -> bool {
-    *value == 0
 }
 
 /// Identical workers with consecutive numbers.
@@ -254,12 +248,10 @@ pub struct EnginePlan {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reported_cache_tokens: Option<u64>,
     /// Whether responses leave out `cached_tokens`.
-    #[serde(rename = "omits_cached_tokens")]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "omits_cached_tokens", skip_serializing_if = "is_default")]
     pub omits_cached_tokens: bool,
     /// Whether the metrics leave out the start time, so that gateways must infer restarts from the counters.
-    #[serde(rename = "omits_start_time")]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "omits_start_time", skip_serializing_if = "is_default")]
     pub omits_start_time: bool,
     /// What the engine reports about itself, or `None` if the gateways take its model from their settings.
     #[serde(rename = "description", skip_serializing_if = "Option::is_none")]

@@ -6,7 +6,6 @@
 //! A [`Shape`] holds the distributions, and a `SessionSpec` holds the values drawn for one session. This file turns
 //! specs into block IDs for the simulator, and [`super::Workload`] renders them as text for real processes.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -197,13 +196,6 @@ impl Shape {
         let mut random = Random::new(seed, "sessions");
         let draw = |_| self.draw_spec(self.pause_us.draw(&mut random), &mut random);
         (0..sessions).map(draw).collect()
-    }
-
-    /// Like [`Self::draw_specs`], but sorted by descending turn count.
-    pub(super) fn longest_first(&self, sessions: usize, seed: u64) -> Vec<SessionSpec> {
-        let mut specs = self.draw_specs(sessions, seed);
-        specs.sort_by_key(|spec| Reverse(spec.turns.len()));
-        specs
     }
 
     /// Draws one session's lengths and pauses. The first request is sent after `first_pause_us`.

@@ -37,10 +37,11 @@ pub use generate::{Kind, Shape};
 pub use options::{RequestForm, TenantLimits};
 pub use recorded_fleet::{RecordedFleet, RecordedGateway, RecordedSpeeds};
 pub use recording::{Recording, RecordingConfig};
-pub use request::{ClientRequest, RequestRole, Requests};
+pub use request::{ClientRequest, RequestRole};
 pub use session::{Message, Prompts, Session, Turn, Workload};
 pub use stream::{NewSession, SessionStream};
 pub use task::{Children, Images, TaskShape};
+pub(crate) use traffic::is_default;
 pub use traffic::{Arrivals, ClientPlan, LoadPoint, MODEL, OnFailure, Sessions, Source, Traffic};
 
 #[cfg(test)]

@@ -134,10 +134,7 @@ fn build_turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
 
     Turn {
         think_time: Duration::from_micros(gap_us as u64).min(config.gap_max),
-        messages: vec![Message {
-            role: "user",
-            content: request.input,
-        }],
+        messages: vec![Message::new("user", request.input)],
         response,
     }
 }

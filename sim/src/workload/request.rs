@@ -7,15 +7,6 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{ChatTurn, RecordedGateway};
 
-/// Recorded requests.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Requests {
-    /// Tokens per block, at least 2.
-    pub block_tokens: u32,
-    /// The requests in chronological order.
-    pub list: Vec<ClientRequest>,
-}
-
 /// One request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientRequest {

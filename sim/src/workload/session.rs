@@ -3,6 +3,7 @@
 //! [`super::generate`] draws a *spec* with each session's lengths and pauses. This file fills the spec with
 //! quoted source code, so that each prompt has the drawn length once the engine model applies its chat template.
 
+use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -66,6 +67,13 @@ pub struct Message {
     pub content: String,
 }
 
+impl Message {
+    pub(super) fn new(role: &'static str, content: impl Into<String>) -> Self {
+        let content = content.into();
+        Self { role, content }
+    }
+}
+
 impl Workload {
     /// Generates sessions.
     #[must_use]
@@ -76,7 +84,9 @@ impl Workload {
     /// Like [`Self::new`], but starts the longest sessions first, so that no straggler prolongs the run.
     #[must_use]
     pub fn longest_first(shape: &Shape, sessions: usize, seed: u64) -> Self {
-        Self::render(&shape.longest_first(sessions, seed), seed)
+        let mut specs = shape.draw_specs(sessions, seed);
+        specs.sort_by_key(|spec| Reverse(spec.turns.len()));
+        Self::render(&specs, seed)
     }
 
     fn render(specs: &[SessionSpec], seed: u64) -> Self {
@@ -129,16 +139,10 @@ impl Session {
             return new_messages.clone();
         };
 
-        let mut messages = vec![Message {
-            role: "system",
-            content: system.clone(),
-        }];
+        let mut messages = vec![Message::new("system", system)];
         for earlier in &self.turns[..turn] {
             messages.extend_from_slice(&earlier.messages);
-            messages.push(Message {
-                role: "assistant",
-                content: earlier.response.clone(),
-            });
+            messages.push(Message::new("assistant", &earlier.response));
         }
 
         messages.extend_from_slice(new_messages);
@@ -158,13 +162,6 @@ fn system_prompt(group: u64, bytes: usize) -> String {
     let mut text = format!("You are assistant {group}.\n{rules}");
     text.truncate(text.floor_char_boundary(bytes));
     text
-}
-
-fn user_message(content: String) -> Message {
-    Message {
-        role: "user",
-        content,
-    }
 }
 
 /// Generates the text of a session.
@@ -198,7 +195,7 @@ impl TextGenerator {
             self.session
         );
         let bytes = content_bytes(tokens, &["user", "assistant"]);
-        vec![user_message(self.quote(title, bytes))]
+        vec![Message::new("user", self.quote(title, bytes))]
     }
 
     /// Generates a tool's output and a follow-up question, whose combined length is `tokens`.
@@ -208,7 +205,7 @@ impl TextGenerator {
         let question = format!("What does this mean for {path}, and what do you look at next?");
         let bytes = content_bytes(tokens, &["user", "user", "assistant"]);
         let result = self.quote(title, bytes.saturating_sub(question.len()));
-        vec![user_message(result), user_message(question)]
+        vec![Message::new("user", result), Message::new("user", question)]
     }
 
     /// Generates a response of the given length that cites random source lines.

@@ -24,7 +24,7 @@ use self::entries::Entries;
 use self::formats::weka;
 use super::error::{TraceError, TraceProblem};
 use super::lines::{open_decompressed, peek};
-use super::{ClientRequest, RecordedFleet, Requests};
+use super::{ClientRequest, RecordedFleet};
 use crate::kernel::Random;
 
 /// The period over which sessions without start times are spread, which gives each seed its own order.
@@ -91,7 +91,7 @@ impl Trace {
             }
         };
 
-        if conversations.requests.list.is_empty() {
+        if conversations.requests.is_empty() {
             return Err(in_file(TraceProblem::NoRequests));
         }
         trace.conversations = Arc::new(conversations);
@@ -159,7 +159,6 @@ impl Trace {
     #[must_use]
     pub fn duration_ms(&self) -> u64 {
         self.requests()
-            .list
             .last()
             .map_or(0, |last| last.at_us / 1_000 + 1)
     }
@@ -167,12 +166,15 @@ impl Trace {
     /// Returns the ID of the first block in the trace.
     pub(super) fn first_block(&self) -> Option<u64> {
         self.requests()
-            .list
             .iter()
             .find_map(|request| request.blocks.first().copied())
     }
 
-    pub(super) fn requests(&self) -> &Requests {
+    pub(super) fn block_tokens(&self) -> u32 {
+        self.conversations.block_tokens
+    }
+
+    pub(super) fn requests(&self) -> &[ClientRequest] {
         &self.conversations.requests
     }
 
@@ -215,7 +217,7 @@ impl Trace {
             StartTimes::Unknown => UNKNOWN_START_US_MAX,
             StartTimes::Precise if copies == 1 => 0,
             StartTimes::Precise | StartTimes::Coarse => {
-                let requests = &self.requests().list;
+                let requests = self.requests();
                 let next_index = requests.partition_point(|request| request.at_us <= at_us);
                 requests
                     .get(next_index)

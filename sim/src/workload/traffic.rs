@@ -84,8 +84,7 @@ pub struct Traffic {
     pub arrivals: Arrivals,
     /// Whether the workload pools its clients with other workloads that set this flag. Sessions then start in
     /// proportion to the workloads' client counts, regardless of how long they take.
-    #[serde(rename = "shares_clients")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "shares_clients", default, skip_serializing_if = "is_default")]
     pub shares_clients: bool,
     /// The load profile, in chronological order. The load is interpolated linearly between points.
     #[serde(rename = "load")]
@@ -202,11 +201,10 @@ pub struct ClientPlan {
     #[serde(rename = "streaming")]
     pub streaming: f64,
     /// Whether streaming responses come without token counts.
-    #[serde(rename = "omits_stream_usage")]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "omits_stream_usage", skip_serializing_if = "is_default")]
     pub omits_stream_usage: bool,
     /// Whether engines skip the prefix cache lookup for these requests.
-    #[serde(rename = "bypasses_cache", skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "bypasses_cache", skip_serializing_if = "is_default")]
     pub bypasses_cache: bool,
     /// Bytes of text per token, or `None` if clients send token IDs.
     #[serde(rename = "bytes_per_token")]
@@ -313,7 +311,7 @@ impl Traffic {
     pub fn block_tokens(&self) -> u32 {
         match &self.sessions {
             Sessions::Generated(_) => BLOCK_TOKENS,
-            Sessions::Recorded(trace) => trace.requests().block_tokens,
+            Sessions::Recorded(trace) => trace.block_tokens(),
             Sessions::Short => short::BLOCK_TOKENS,
         }
     }
@@ -348,7 +346,6 @@ impl Traffic {
         match (self.client.key, self.trace()) {
             (None, Some(trace)) => trace
                 .requests()
-                .list
                 .iter()
                 .map(|request| request.tenant)
                 .collect(),
@@ -387,7 +384,8 @@ impl Arrivals {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+/// Returns whether a saved plan can leave a value out.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -402,14 +400,10 @@ impl fmt::Display for Arrivals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Rate { per_s } => write!(f, "{} sessions/s", rounded(per_s)),
-            Self::Clients {
-                clients,
-                total: None,
-            } => write!(f, "{clients} clients"),
-            Self::Clients {
-                clients,
-                total: Some(total),
-            } => write!(f, "{clients} clients with up to {total} sessions"),
+            Self::Clients { clients, total } => match total {
+                None => write!(f, "{clients} clients"),
+                Some(total) => write!(f, "{clients} clients with up to {total} sessions"),
+            },
             Self::Recorded {
                 copies: 1, speed, ..
             } => write!(f, "{} × the speed", rounded(speed)),

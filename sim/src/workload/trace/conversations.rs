@@ -2,11 +2,14 @@
 
 use std::num::NonZeroUsize;
 
-use crate::workload::{ClientRequest, Requests};
+use crate::workload::ClientRequest;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Conversations {
-    pub(super) requests: Requests,
+    /// Tokens per block, at least 2.
+    pub(super) block_tokens: u32,
+    /// The requests in chronological order.
+    pub(super) requests: Vec<ClientRequest>,
     /// What the requests leave out of the file, or add to it.
     pub(super) warnings: Vec<String>,
     /// The index of each conversation's first request.
@@ -17,9 +20,10 @@ pub(super) struct Conversations {
 
 impl Conversations {
     pub(super) fn new(block_tokens: u32) -> Self {
-        let mut conversations = Self::default();
-        conversations.requests.block_tokens = block_tokens;
-        conversations
+        Self {
+            block_tokens,
+            ..Self::default()
+        }
     }
 
     /// Makes the next request in the list follow the turn `previous`, or start a conversation. Returns its index.
@@ -40,14 +44,12 @@ impl Conversations {
     }
 
     pub(super) fn first_turns(&self) -> impl Iterator<Item = &ClientRequest> {
-        self.first_turns
-            .iter()
-            .map(|index| &self.requests.list[*index])
+        self.first_turns.iter().map(|index| &self.requests[*index])
     }
 
     pub(super) fn turns(&self, conversation: usize) -> impl Iterator<Item = &ClientRequest> {
         let first = self.first_turns[conversation];
         std::iter::successors(Some(first), |index| self.next_turn(*index))
-            .map(|index| &self.requests.list[index])
+            .map(|index| &self.requests[index])
     }
 }

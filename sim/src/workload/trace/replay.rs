@@ -41,7 +41,7 @@ pub(super) fn to_conversations(mut entries: Entries) -> Conversations {
     {
         // Converting one to one lets the requests reuse the entries' memory.
         let requests = entries.list.into_iter().map(|entry| replay.convert(&entry));
-        replay.conversations.requests.list = requests.collect();
+        replay.conversations.requests = requests.collect();
         return replay.conversations;
     }
 
@@ -58,7 +58,7 @@ pub(super) fn to_conversations(mut entries: Entries) -> Conversations {
     replay.assign_output_lengths();
     replay.assign_blocks();
 
-    let total = replay.conversations.requests.list.len();
+    let total = replay.conversations.requests.len();
     let warnings = &mut replay.conversations.warnings;
     for (assumption, count) in replay.assumptions {
         let assumption = assumption.describe(replay.density);
@@ -103,7 +103,7 @@ impl Replay {
         }
         if let Content::Blocks { ids, pause_us } = &entry.content {
             // The last ID may belong to a partial block.
-            let complete = request.prompt_tokens / self.conversations.requests.block_tokens;
+            let complete = request.prompt_tokens / self.conversations.block_tokens;
             request.blocks = ids[..ids.len().min(complete as usize)].into();
             request.pause_us = *pause_us;
         }
@@ -141,7 +141,7 @@ impl Replay {
         };
         let index = self.conversations.link(&mut request, previous);
 
-        let requests = &self.conversations.requests.list;
+        let requests = &self.conversations.requests;
         request.session = match entry.session {
             Session::Unknown => previous.map_or(Some(index as u64), |turn| requests[turn].session),
             Session::Absent => None,
@@ -202,13 +202,13 @@ impl Replay {
             self.open_turns.entry(block).or_default().push_back(index);
         }
         self.turns[index].response_tip = Some(hashes.response_tip);
-        self.conversations.requests.list[index].gateway = hashes.gateway;
+        self.conversations.requests[index].gateway = hashes.gateway;
     }
 
     /// Returns whether an entry's prompt is long enough to hold a turn's prompt and most of its response.
     fn has_grown_since(&self, turn: usize, entry: &Entry) -> bool {
         let (output_tokens, _) = self.output_tokens(&self.turns[turn], None);
-        let prompt_tokens = f64::from(self.conversations.requests.list[turn].prompt_tokens);
+        let prompt_tokens = f64::from(self.conversations.requests[turn].prompt_tokens);
         entry.prompt_tokens.unwrap_or(0) as f64
             > prompt_tokens + QUOTED_FRACTION_MIN * output_tokens as f64
     }
@@ -217,7 +217,7 @@ impl Replay {
     fn add_turn(&mut self, entry: &Entry, path: &[NodeId], prefixes: &[NodeId]) -> bool {
         let prompt_tokens = self.tree.place(path, entry.prompt_tokens, self.density);
         let (request, previous) = self.link(entry, prompt_tokens, prefixes);
-        self.conversations.requests.list.push(request);
+        self.conversations.requests.push(request);
         if let Some(previous) = previous {
             let previous = &mut self.turns[previous];
             previous.quoted_tokens = previous.quoted_in(path, &self.tree);
@@ -299,7 +299,7 @@ impl Replay {
 
         for index in 0..self.turns.len() {
             let (tokens, assumption) = self.output_tokens(&self.turns[index], median_tokens);
-            self.conversations.requests.list[index].output_tokens = clamp_tokens(tokens);
+            self.conversations.requests[index].output_tokens = clamp_tokens(tokens);
             if let Some(assumption) = assumption {
                 self.assume(assumption);
             }
@@ -341,7 +341,7 @@ impl Replay {
         for index in (0..self.turns.len()).rev() {
             let turn = &self.turns[index];
             let next = self.conversations.next_turn(index);
-            let requests = &mut self.conversations.requests.list;
+            let requests = &mut self.conversations.requests;
             let request = &requests[index];
 
             requests[index].blocks = match next.map(|next| &requests[next]) {

@@ -60,7 +60,9 @@ pub(super) fn shared_tokens(one: &ClientRequest, other: &ClientRequest) -> usize
 #[test]
 fn requests_are_read_in_order_of_time() {
     let trace = read(MOONCAKE).expect("a trace");
-    let seen: Vec<_> = (trace.requests().list.iter())
+    let seen: Vec<_> = trace
+        .requests()
+        .iter()
         .map(|one| {
             (
                 one.at_us,
@@ -76,10 +78,7 @@ fn requests_are_read_in_order_of_time() {
         (1_000_000, 700, 1, true),
     ];
     assert_eq!(seen, expected);
-    assert_eq!(
-        (trace.requests().block_tokens, trace.warnings()),
-        (512, &[][..])
-    );
+    assert_eq!((trace.block_tokens(), trace.warnings()), (512, &[][..]));
 }
 
 #[test]
@@ -99,7 +98,7 @@ fn the_block_size_follows_from_the_numbers_of_ids() {
             format!("{{\"timestamp\":0,\"input_length\":{tokens},\"hash_ids\":{ids:?}}}\n")
         };
         let text: String = (1..200).map(|nth| line(nth * 97)).collect();
-        read(&text).map(|trace| trace.requests().block_tokens)
+        read(&text).map(|trace| trace.block_tokens())
     };
     for size in [16, 64, 512, 528] {
         assert_eq!(with(&|tokens| tokens / size).expect("a trace"), size);
@@ -146,7 +145,7 @@ fn a_file_of_a_killed_recorder_is_read_up_to_its_last_whole_line() {
     let text = file([1..3, 3..5].map(|new| traced(None, new, 2.0, 128)));
     let cut = text.find("0000000000000004").expect("a hash");
     let trace = read(&text[..cut]).expect("a trace");
-    assert_eq!(trace.requests().list.len(), 1);
+    assert_eq!(trace.requests().len(), 1);
     assert!(
         trace
             .warnings()
@@ -164,7 +163,7 @@ fn prompts_keep_their_lengths_and_their_shared_parts_at_any_density_of_tokens() 
         traced(Some(10), 300..390, 100.0, 3_000),
     ]);
     let trace = read(&text).expect("a trace");
-    let [first, second, other] = &trace.requests().list[..] else {
+    let [first, second, other] = trace.requests() else {
         panic!("three requests");
     };
     assert_eq!(
@@ -185,7 +184,7 @@ fn a_response_that_the_next_prompt_does_not_quote_is_not_shared() {
     };
     let trace = read(&file([reasoning, traced(Some(10), 11..91, 90.0, 5_760)]));
     let trace = trace.expect("a trace");
-    let list = &trace.requests().list;
+    let list = trace.requests();
     assert_eq!(shared_tokens(&list[0], &list[1]), 640);
 }
 
@@ -203,7 +202,7 @@ fn failed_requests_and_other_models_are_skipped_with_a_warning() {
         line("large", 499, 3..4),
     ]));
     let trace = trace.expect("a trace");
-    assert_eq!(trace.requests().list.len(), 2);
+    assert_eq!(trace.requests().len(), 2);
     let warnings = trace.warnings().concat();
     assert!(warnings.contains("skipped: 1 (line 3)") && warnings.contains("only \"large\""));
 }
@@ -218,7 +217,7 @@ fn recorded_texts_share_their_common_prefix() {
     let text = line(1 << 50, "a".repeat(600))
         + &line((1 << 50) + (1 << 40), "a".repeat(300) + &"b".repeat(300));
     let trace = read(&text).expect("a trace");
-    let list = &trace.requests().list;
+    let list = trace.requests();
     assert_eq!(shared_tokens(&list[0], &list[1]), 64);
     assert_eq!((list[1].at_us, list[1].prompt_tokens), (60_000_000, 151));
     assert!(list[1].is_followup && list[0].output_tokens == 1);

@@ -180,7 +180,7 @@ fn to_requests(
             let mut previous = None;
             for mut turn in turns {
                 previous = Some(conversations.link(&mut turn, previous));
-                conversations.requests.list.push(turn);
+                conversations.requests.push(turn);
             }
         }
     }

@@ -22,7 +22,7 @@ fn to_bytes(lines: &[Value]) -> Vec<u8> {
 
 pub(crate) fn read_bytes(bytes: &[u8]) -> (Vec<ClientRequest>, String) {
     let trace = Trace::read(written(bytes).path()).expect("a trace");
-    (trace.requests().list.clone(), trace.warnings().join("\n"))
+    (trace.requests().to_vec(), trace.warnings().join("\n"))
 }
 
 fn read(lines: &[Value]) -> (Vec<ClientRequest>, String) {
@@ -286,7 +286,7 @@ fn the_selected_model_survives_saving() {
 
     for (model, count) in [(None, 2), (Some("small"), 1), (Some("*"), 3)] {
         let trace = select(model).expect("a trace");
-        assert_eq!(trace.requests().list.len(), count);
+        assert_eq!(trace.requests().len(), count);
         assert_eq!(
             serde_json::from_value::<Trace>(json!(trace)).expect("a trace"),
             trace

@@ -116,6 +116,7 @@ fn a_folder_and_its_archive_give_the_same_requests() {
     for bytes in [archive, compressed] {
         let from_archive = Trace::read(written(&bytes).path()).expect("a trace");
         assert_eq!(from_archive.requests(), from_folder.requests());
+        assert_eq!(from_archive.block_tokens(), from_folder.block_tokens());
     }
 }
 
@@ -133,7 +134,7 @@ fn a_short_read_does_not_drop_a_session_from_an_archive() {
     let options = ReadOptions::default();
     let requests = read_file(Path::new("a.tar"), &archive, content, options);
 
-    assert_eq!(requests.expect("a session").requests.list.len(), 2);
+    assert_eq!(requests.expect("a session").requests.len(), 2);
 }
 
 #[test]
