@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value};
 
 use super::decode::deserialize;
-use super::error::KeyError;
+use super::error::{KeyError, Under};
 use crate::scenario::{InvalidPlan, Plan};
 
 /// Plan fields that are top-level keys in a scenario file, as `(field, key)`.
@@ -25,7 +25,7 @@ pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Pla
         let existing_events = std::mem::take(&mut plan.events);
         let mut fields = serde_json::to_value(&plan).expect("the plan should be serializable");
         merge(&mut fields, &Value::Object(advanced.clone()));
-        plan = deserialize(fields).map_err(|error| error.under("advanced"))?;
+        plan = deserialize(fields).under("advanced")?;
         plan.events.extend(existing_events);
     }
 

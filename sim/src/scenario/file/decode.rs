@@ -5,7 +5,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::error::{KeyError, suggest};
+use super::error::{KeyError, Under, suggest};
 use super::keys::Keys;
 
 /// Top-level keys whose value must be a single table.
@@ -27,12 +27,12 @@ fn check_finite(value: &Value) -> Result<(), KeyError> {
         Value::Null => return Err(KeyError::here("must be a finite number")),
         Value::Object(table) => {
             for (key, value) in table {
-                check_finite(value).map_err(|error| error.under(key))?;
+                check_finite(value).under(key)?;
             }
         }
         Value::Array(list) => {
             for (index, value) in list.iter().enumerate() {
-                check_finite(value).map_err(|error| error.under(&format!("[{index}]")))?;
+                check_finite(value).under(&format!("[{index}]"))?;
             }
         }
         Value::Bool(_) | Value::Number(_) | Value::String(_) => {}

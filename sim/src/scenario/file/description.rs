@@ -9,9 +9,9 @@ use covey_mesh::limits::GATEWAYS_MAX;
 
 use covey_status::small_file::{self, SETTINGS_MIB_MAX};
 
-use super::error::{FileError, KeyError, in_range};
+use super::error::{FileError, KeyError, Under, in_range};
 use super::expect::RunMode;
-use super::keys::{Keys, NetworkKeys};
+use super::keys::{Keys, NetworkKeys, SloKeys};
 use super::origin::Origin;
 use super::quantity::Time;
 use super::schedule::Schedule;
@@ -257,8 +257,7 @@ impl Description {
         }
 
         if let Some(keys) = &keys.autoscaler {
-            autoscaler::add_to(&mut plan, keys, quick_scale)
-                .map_err(|error| error.under("autoscaler"))?;
+            autoscaler::add_to(&mut plan, keys, quick_scale).under("autoscaler")?;
         }
 
         keys.expect.check_zones(has_worker_zones(keys))?;
@@ -274,7 +273,7 @@ impl Description {
             faults: schedule.timeline.windows,
             has_network_settings: keys.network != NetworkKeys::default(),
             slo: keys.slo.into(),
-            has_slo: keys.slo.is_set(),
+            has_slo: keys.slo != SloKeys::default(),
             expectations: keys.expect.parse(quick_scale, &self.workloads)?,
             engines: self.engines.clone(),
             notes,
@@ -391,7 +390,7 @@ fn gateway_plan(keys: &Keys, zones: &[Zone]) -> Result<Plan, KeyError> {
     Ok(Plan {
         seed: keys.seed,
         nodes: keys.gateways,
-        network: network::plan(&keys.network, zones).map_err(|error| error.under("network"))?,
+        network: network::plan(&keys.network, zones).under("network")?,
         saves: keys.save_interval.map(|interval| SavePlan {
             interval_ms: interval.ms(),
             // Real gateways write their state file in sections, with this pause in between.

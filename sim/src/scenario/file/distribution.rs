@@ -4,10 +4,22 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::decode::deserialize;
-use super::error::{KeyError, in_range};
+use super::error::{KeyError, Under, in_range};
 use super::quantity::{Time, text_of};
 use crate::workload::generate::PAUSE_US_MAX;
 use crate::workload::{Distribution, DistributionFamily};
+
+/// Parses the value of `key` as a distribution of whole numbers from `min` to `max`.
+pub(super) fn parse_count(
+    key: &str,
+    value: &Value,
+    min: u64,
+    max: u64,
+) -> Result<Distribution, KeyError> {
+    Domain::Count { min, max }
+        .parse_distribution(value)
+        .under(key)
+}
 
 /// A distribution's parameters, as written in the file.
 #[derive(Default, Deserialize)]

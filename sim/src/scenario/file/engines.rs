@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use super::decode::deserialize;
 use super::engine_presets::{MeasuredErrors, Preset};
 use super::engine_profile::{EngineProfile, Gpus};
-use super::error::{KeyError, in_range, suggest};
+use super::error::{KeyError, Under, in_range, suggest};
 use super::keys::EngineKeys;
 use super::quantity::text_of;
 
@@ -313,7 +313,7 @@ fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyEr
         let problem = "required with keys such as `gpu`; name a model such as \"Qwen3-32B\", or its config.json";
         return Err(KeyError::new("model", problem));
     };
-    let model = read_model(model, folder).map_err(|error| error.under("model"))?;
+    let model = read_model(model, folder).under("model")?;
 
     let gpu = keys.gpu.as_deref().and_then(Gpu::find).ok_or_else(|| {
         let names: Vec<_> = GPUS.iter().map(|gpu| gpu.name).collect();
@@ -412,43 +412,31 @@ fn file_error(path: &Path, problem: impl std::fmt::Display) -> KeyError {
 }
 
 fn speed_keys(speeds: &Speeds) -> EngineTable {
-    let time = |us: f64| json!(format!("{us:.0}us"));
-    table([
-        (
-            "prefill_tokens_per_s",
-            json!(speeds.prefill_tokens_per_s as u32),
-        ),
-        ("attention_tokens", json!(speeds.attention_tokens as u32)),
-        ("decode_step", time(speeds.decode_step_us.max(1.0))),
-        (
-            "decode_read_tokens_per_s",
-            json!(speeds.decode_read_tokens_per_s as u64),
-        ),
-        ("decode_per_request", time(speeds.decode_per_request_us)),
-        ("step_overhead", time(speeds.step_overhead_us)),
-        ("expert_read", time(speeds.expert_read_us)),
-        (
-            "active_experts",
-            json!(format!("{}%", 100.0 * speeds.active_experts)),
-        ),
-        ("request_overhead", time(speeds.request_overhead_us)),
-    ])
+    let time = |us: f64| format!("{us:.0}us");
+    into_table(json!({
+        "prefill_tokens_per_s": speeds.prefill_tokens_per_s as u32,
+        "attention_tokens": speeds.attention_tokens as u32,
+        "decode_step": time(speeds.decode_step_us.max(1.0)),
+        "decode_read_tokens_per_s": speeds.decode_read_tokens_per_s as u64,
+        "decode_per_request": time(speeds.decode_per_request_us),
+        "step_overhead": time(speeds.step_overhead_us),
+        "expert_read": time(speeds.expert_read_us),
+        "active_experts": format!("{}%", 100.0 * speeds.active_experts),
+        "request_overhead": time(speeds.request_overhead_us),
+    }))
 }
 
 fn cache_keys(cache: &KvCache) -> EngineTable {
-    table([
-        ("cache_tokens", json!(cache.tokens)),
-        ("groups", json!(cache.groups)),
-        ("host_tokens_per_s", json!(cache.host_tokens_per_s)),
-        ("transfer_tokens_per_s", json!(cache.transfer_tokens_per_s)),
-    ])
+    into_table(json!({
+        "cache_tokens": cache.tokens,
+        "groups": cache.groups,
+        "host_tokens_per_s": cache.host_tokens_per_s,
+        "transfer_tokens_per_s": cache.transfer_tokens_per_s,
+    }))
 }
 
-fn table<const N: usize>(entries: [(&str, Value); N]) -> EngineTable {
-    entries
-        .into_iter()
-        .map(|(key, value)| (key.to_owned(), value))
-        .collect()
+fn into_table(object: Value) -> EngineTable {
+    serde_json::from_value(object).expect("the value should be an object")
 }
 
 #[cfg(test)]

@@ -154,6 +154,18 @@ impl KeyError {
     }
 }
 
+/// Makes [`KeyError::under`] available on results.
+pub(super) trait Under {
+    /// Prepends the enclosing table's path to the key of an error.
+    fn under(self, table: &str) -> Self;
+}
+
+impl<T> Under for Result<T, KeyError> {
+    fn under(self, table: &str) -> Self {
+        self.map_err(|error| error.under(table))
+    }
+}
+
 /// Returns `value` if it is in `min..=max`, and an error for `key` otherwise.
 pub(super) fn in_range<T>(key: &str, value: T, min: T, max: T) -> Result<T, KeyError>
 where

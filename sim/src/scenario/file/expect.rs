@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use strum::IntoStaticStr;
 
-use super::error::{KeyError, suggest};
+use super::error::{KeyError, Under, suggest};
 use super::quantity::{Bandwidth, duration, number, rate_per_s, text_of};
 use crate::scenario::{Checks, Method};
 use crate::workload::Traffic;
@@ -149,9 +150,7 @@ impl ExpectKeys {
         load_scale: f64,
         workloads: &[Traffic],
     ) -> Result<Vec<Expectation>, KeyError> {
-        let mut expectations = self
-            .parse_conditions(load_scale)
-            .map_err(|error| error.under("expect"))?;
+        let mut expectations = self.parse_conditions(load_scale).under("expect")?;
 
         let names: Vec<_> = workloads
             .iter()
@@ -165,7 +164,7 @@ impl ExpectKeys {
             }
 
             let parsed = table.parse_for_workload(name, load_scale);
-            expectations.extend(parsed.map_err(|error| error.under(&path))?);
+            expectations.extend(parsed.under(&path)?);
         }
         Ok(expectations)
     }
@@ -205,86 +204,53 @@ impl ExpectKeys {
     fn conditions(&self) -> impl Iterator<Item = (&'static str, Metric, &Value)> {
         use MeshMetric::{Converge, Losses, PropagationP50, PropagationP99, Ready, Traffic};
 
-        let keys = [
-            ("cache_hit_rate", Metric::CacheHitRate, &self.cache_hit_rate),
-            (
-                "followup_cache_hit_rate",
-                Metric::FollowupCacheHitRate,
-                &self.followup_cache_hit_rate,
-            ),
-            ("ttft", Metric::TtftMedian, &self.ttft),
-            ("ttft_mean", Metric::TtftMean, &self.ttft_mean),
-            ("ttft_p99", Metric::TtftP99, &self.ttft_p99),
-            ("ttft_p90", Metric::TtftP90, &self.ttft_p90),
-            (
-                "first_turn_ttft",
-                Metric::FirstTurnTtftMedian,
-                &self.first_turn_ttft,
-            ),
-            (
-                "first_turn_ttft_p90",
-                Metric::FirstTurnTtftP90,
-                &self.first_turn_ttft_p90,
-            ),
-            ("e2e_latency", Metric::E2eLatencyMedian, &self.e2e_latency),
-            (
-                "e2e_latency_p90",
-                Metric::E2eLatencyP90,
-                &self.e2e_latency_p90,
-            ),
-            ("task_time", Metric::TaskTimeMedian, &self.task_time),
-            ("task_time_p90", Metric::TaskTimeP90, &self.task_time_p90),
-            (
-                "tasks_finished",
-                Metric::TasksFinished,
-                &self.tasks_finished,
-            ),
-            (
-                "tasks_abandoned",
-                Metric::TasksAbandoned,
-                &self.tasks_abandoned,
-            ),
-            (
-                "tasks_turned_away",
-                Metric::TasksTurnedAway,
-                &self.tasks_turned_away,
-            ),
-            ("turns", Metric::Turns, &self.turns),
-            ("errors", Metric::Errors, &self.errors),
-            ("converge", Metric::Mesh(Converge), &self.converge),
-            ("goodput", Metric::Goodput, &self.goodput),
-            ("throughput", Metric::Throughput, &self.throughput),
-            ("tpot", Metric::Tpot, &self.tpot),
-            ("balance", Metric::Balance, &self.balance),
-            ("spillover", Metric::Spillover, &self.spillover),
-            ("ready", Metric::Mesh(Ready), &self.ready),
-            (
-                "propagation_p50",
-                Metric::Mesh(PropagationP50),
-                &self.propagation_p50,
-            ),
-            (
-                "propagation_p99",
-                Metric::Mesh(PropagationP99),
-                &self.propagation_p99,
-            ),
-            ("mesh_traffic", Metric::Mesh(Traffic), &self.mesh_traffic),
-            ("losses", Metric::Mesh(Losses), &self.losses),
+        let values = [
+            (Metric::CacheHitRate, &self.cache_hit_rate),
+            (Metric::FollowupCacheHitRate, &self.followup_cache_hit_rate),
+            (Metric::TtftMedian, &self.ttft),
+            (Metric::TtftMean, &self.ttft_mean),
+            (Metric::TtftP99, &self.ttft_p99),
+            (Metric::TtftP90, &self.ttft_p90),
+            (Metric::FirstTurnTtftMedian, &self.first_turn_ttft),
+            (Metric::FirstTurnTtftP90, &self.first_turn_ttft_p90),
+            (Metric::E2eLatencyMedian, &self.e2e_latency),
+            (Metric::E2eLatencyP90, &self.e2e_latency_p90),
+            (Metric::TaskTimeMedian, &self.task_time),
+            (Metric::TaskTimeP90, &self.task_time_p90),
+            (Metric::TasksFinished, &self.tasks_finished),
+            (Metric::TasksAbandoned, &self.tasks_abandoned),
+            (Metric::TasksTurnedAway, &self.tasks_turned_away),
+            (Metric::Turns, &self.turns),
+            (Metric::Errors, &self.errors),
+            (Metric::Mesh(Converge), &self.converge),
+            (Metric::Goodput, &self.goodput),
+            (Metric::Throughput, &self.throughput),
+            (Metric::Tpot, &self.tpot),
+            (Metric::Balance, &self.balance),
+            (Metric::Spillover, &self.spillover),
+            (Metric::Mesh(Ready), &self.ready),
+            (Metric::Mesh(PropagationP50), &self.propagation_p50),
+            (Metric::Mesh(PropagationP99), &self.propagation_p99),
+            (Metric::Mesh(Traffic), &self.mesh_traffic),
+            (Metric::Mesh(Losses), &self.losses),
         ];
 
-        keys.into_iter()
-            .filter_map(|(key, metric, value)| Some((key, metric, value.as_ref()?)))
+        values
+            .into_iter()
+            .filter_map(|(metric, value)| Some((metric.into(), metric, value.as_ref()?)))
     }
 }
 
-/// A measurement that an expectation can refer to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A measurement that an expectation can refer to. It converts to its key in the `[expect]` table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Metric {
     /// Cached prompt tokens divided by all prompt tokens.
     CacheHitRate,
     /// The cache hit rate, excluding each session's first request.
     FollowupCacheHitRate,
     /// Median time to first token.
+    #[strum(serialize = "ttft")]
     TtftMedian,
     /// Mean time to first token.
     TtftMean,
@@ -293,14 +259,17 @@ pub enum Metric {
     /// 90th percentile TTFT.
     TtftP90,
     /// Median TTFT of each task's first turn.
+    #[strum(serialize = "first_turn_ttft")]
     FirstTurnTtftMedian,
     /// 90th percentile TTFT of each task's first turn.
     FirstTurnTtftP90,
     /// Median end-to-end latency, from sending a request to its last token.
+    #[strum(serialize = "e2e_latency")]
     E2eLatencyMedian,
     /// 90th percentile end-to-end latency.
     E2eLatencyP90,
     /// Median time from a finished task's first request to its last token, including pauses.
+    #[strum(serialize = "task_time")]
     TaskTimeMedian,
     /// 90th percentile time to finish a task.
     TaskTimeP90,
@@ -325,11 +294,13 @@ pub enum Metric {
     /// The fraction of requests that were served outside their client's zone.
     Spillover,
     /// A metric of the mesh rather than of requests.
+    #[strum(transparent)]
     Mesh(MeshMetric),
 }
 
 /// A measurement of the mesh protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum MeshMetric {
     /// Longest time for a starting gateway to become ready.
     Ready,
@@ -340,6 +311,7 @@ pub enum MeshMetric {
     /// 99th percentile propagation delay.
     PropagationP99,
     /// Bytes per second that the average gateway sends.
+    #[strum(serialize = "mesh_traffic")]
     Traffic,
     /// Operations that were rejected or never replicated, plus worker caches on which gateways disagree at the end.
     Losses,
@@ -481,23 +453,11 @@ impl Expectation {
     /// Returns whether the expectation concerns request latency. A capacity search treats those as part of the SLO.
     #[must_use]
     pub const fn is_part_of_slo(&self) -> bool {
-        matches!(
-            (self.metric, self.unit),
-            (
-                Metric::TtftMedian
-                    | Metric::TtftMean
-                    | Metric::TtftP99
-                    | Metric::TtftP90
-                    | Metric::FirstTurnTtftMedian
-                    | Metric::FirstTurnTtftP90
-                    | Metric::E2eLatencyMedian
-                    | Metric::E2eLatencyP90
-                    | Metric::TaskTimeMedian
-                    | Metric::TaskTimeP90
-                    | Metric::Tpot,
-                _
-            ) | (Metric::Goodput, Unit::Fraction)
-        )
+        match (self.metric, self.unit) {
+            (Metric::Mesh(_), _) => false,
+            (_, Unit::Seconds) | (Metric::Goodput, Unit::Fraction) => true,
+            _ => false,
+        }
     }
 
     /// Returns whether the expectation covers the named workload's requests.
@@ -603,5 +563,25 @@ fn format_result(result: f64, unit: Unit) -> String {
         Unit::PerMinute => format!("{result:.1}/min"),
         Unit::BytesPerSecond => format!("{:.2} kB/s", result / 1e3),
         Unit::Number => ((result * 1e3).round() / 1e3).to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::decode::{deserialize, keys_of};
+    use super::*;
+
+    #[test]
+    fn each_metric_is_named_after_its_key() {
+        for key in keys_of::<ExpectKeys>() {
+            if key == "invariants" || key == "by_workload" {
+                continue;
+            }
+
+            let table = serde_json::json!({ &key: "== 0" });
+            let keys: ExpectKeys = deserialize(table).expect("a valid table");
+            let names: Vec<_> = keys.conditions().map(|(name, ..)| name).collect();
+            assert_eq!(names, [key.as_str()]);
+        }
     }
 }

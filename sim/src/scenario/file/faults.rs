@@ -9,7 +9,7 @@ use std::ops::Range;
 use serde_json::Value;
 
 use super::START_MS;
-use super::error::{KeyError, in_range};
+use super::error::{KeyError, Under, in_range};
 use super::keys::FaultKeys;
 use super::network::PathKeys;
 use super::outages::{Outage, Outages};
@@ -87,15 +87,15 @@ impl Timeline {
         let mut outages = Outages::default();
         let mut scheduled = Vec::new();
         for (index, keys) in tables.iter().enumerate() {
-            let in_table = |error: KeyError| error.under(&format!("fault[{index}]"));
+            let table = format!("fault[{index}]");
             let default_start_ms = timeline
                 .end_ms()
                 .map_or(first_start_ms, |end_ms| end_ms + FAULT_RECOVERY_MS);
-            let fault = ScheduledFault::new(keys, fleet, default_start_ms).map_err(in_table)?;
+            let fault = ScheduledFault::new(keys, fleet, default_start_ms).under(&table)?;
 
             // A capacity search may try a fleet so small that its faults have to share workers, which is not an error.
             if !fleet.is_resized() {
-                fault.check_conflicts(&scheduled).map_err(in_table)?;
+                fault.check_conflicts(&scheduled).under(&table)?;
             }
 
             timeline.events.extend(fault.events());
@@ -148,12 +148,11 @@ impl ScheduledFault {
     ) -> Result<Self, KeyError> {
         let (kind, key, value) = find_kind(keys)?;
         check_options(keys, key)?;
-        let targets = parse_targets(kind, value, fleet).map_err(|error| error.under(key))?;
+        let targets = parse_targets(kind, value, fleet).under(key)?;
 
         let peers = keys.to.as_ref().map(|to| parse_targets(kind, to, fleet));
-        let peers = peers.transpose().map_err(|error| error.under("to"))?;
-        let links = affected_links(kind, &targets, peers.as_ref(), fleet)
-            .map_err(|error| error.under(key))?;
+        let peers = peers.transpose().under("to")?;
+        let links = affected_links(kind, &targets, peers.as_ref(), fleet).under(key)?;
         let path = PathKeys {
             delay: keys.delay,
             jitter: keys.jitter,
@@ -521,8 +520,7 @@ fn affected_links(
 
     // Timelines show a split as one fault, however its gateways are numbered.
     if kind == Kind::Partition && peers.is_none() && targets.numbers.last() < Some(&LAST_MASK_BIT) {
-        let side = targets.numbers.iter().map(|node| 1 << node).sum();
-        return Ok(vec![Cut::Split { side }]);
+        return Ok(vec![Cut::around(targets.numbers.iter().copied())]);
     }
 
     let mut links = Vec::new();

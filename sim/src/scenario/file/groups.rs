@@ -10,7 +10,7 @@ use covey_engine::{Group, StepCosts};
 
 use super::engine_profile::EngineProfile;
 use super::engines::{self, EngineTable};
-use super::error::{KeyError, in_range};
+use super::error::{KeyError, Under, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
 use super::network::check_known_zone;
 use super::quantity::Time;
@@ -99,8 +99,7 @@ pub(super) fn block_tokens(keys: &Keys, workloads: &[Traffic]) -> Result<u32, Ke
         }
     }
 
-    let stated =
-        engines::stated_block_tokens(&keys.engine).map_err(|error| error.under("engine"))?;
+    let stated = engines::stated_block_tokens(&keys.engine).under("engine")?;
     if let Some(tokens) = stated {
         return in_range(
             "engine.block_tokens",
@@ -131,11 +130,9 @@ pub(super) fn build_groups(
     folder: &Path,
 ) -> Result<(Vec<WorkerGroup>, Vec<EngineProfile>), KeyError> {
     let fleet_size: usize = sizes.iter().map(|size| size.workers).sum();
-    let in_engine = |error: KeyError| error.under("engine");
     let with_engine = |top_level: &EngineTable, overrides: &EngineTable| {
-        let (engine, profile) =
-            engines::resolve(top_level, overrides, folder).map_err(in_engine)?;
-        let fleet = uniform_fleet(&engine, fleet_size, block_tokens).map_err(in_engine)?;
+        let (engine, profile) = engines::resolve(top_level, overrides, folder).under("engine")?;
+        let fleet = uniform_fleet(&engine, fleet_size, block_tokens).under("engine")?;
         Ok((fleet, profile))
     };
 
@@ -152,7 +149,7 @@ pub(super) fn build_groups(
         .iter()
         .all(|group| engines::names_deployment(&group.engine))
     {
-        engines::check_keys(&keys.engine).map_err(in_engine)?;
+        engines::check_keys(&keys.engine).under("engine")?;
     } else {
         with_engine(&keys.engine, &no_overrides)?;
     }
@@ -160,15 +157,17 @@ pub(super) fn build_groups(
     let mut groups = Vec::new();
     let mut profiles = Vec::new();
     for (index, (group, size)) in keys.group.iter().zip(sizes).enumerate() {
-        let in_table = |error: KeyError| error.under(&format!("group[{index}]"));
-        ModelName::new(size.model).map_err(|error| in_table(KeyError::new("model", error)))?;
+        let table = format!("group[{index}]");
+        ModelName::new(size.model).map_err(|error| KeyError::new("model", error).under(&table))?;
         if let Some(zone) = size.zone {
-            check_known_zone(zone, &keys.zone).map_err(|error| in_table(error.under("zone")))?;
+            check_known_zone(zone, &keys.zone)
+                .under("zone")
+                .under(&table)?;
         }
-        let (fleet, profile) = with_engine(&keys.engine, &group.engine).map_err(in_table)?;
+        let (fleet, profile) = with_engine(&keys.engine, &group.engine).under(&table)?;
 
         groups.push(WorkerGroup {
-            name: group_name(group, &groups).map_err(in_table)?,
+            name: group_name(group, &groups).under(&table)?,
             workers: size.workers,
             model: size.model.to_owned(),
             role: group.role,

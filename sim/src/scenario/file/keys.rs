@@ -601,7 +601,7 @@ pub(super) struct LinkKeys {
 }
 
 /// The service level objective (SLO). The keys and their defaults are the same as in the gateway's settings.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default, expecting = "a table: [slo]")]
 pub(super) struct SloKeys {
     /// The limit for time to first token (TTFT). Default: 10 s plus 500 ms per 1,000 prompt tokens.
@@ -612,16 +612,6 @@ pub(super) struct SloKeys {
     pub(super) tpot: Option<Time>,
     /// Percentage of requests that must meet both limits. Default: `"90%"`.
     pub(super) target: Option<Fraction>,
-}
-
-impl SloKeys {
-    /// Returns whether any key is set, even to its default value.
-    pub(super) const fn is_set(self) -> bool {
-        self.ttft.is_some()
-            || self.ttft_per_1000_tokens.is_some()
-            || self.tpot.is_some()
-            || self.target.is_some()
-    }
 }
 
 impl From<SloKeys> for covey_router::Slo {

@@ -4,7 +4,7 @@
 
 use covey_crdt::id::ZoneName;
 
-use super::error::{KeyError, in_range, suggest};
+use super::error::{KeyError, Under, in_range, suggest};
 use super::keys::{Keys, LinkKeys, NetworkKeys, ZoneKeys};
 use super::quantity::{Bandwidth, Fraction, Time};
 use crate::scenario::{Cut, MILLION, NetworkPlan, PathOverride, Span, WorkerGroup, Zone};
@@ -87,12 +87,12 @@ pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, Ke
     let mut zones: Vec<Zone> = Vec::new();
     let mut first = 0;
     for (index, zone) in keys.zone.iter().enumerate() {
-        let in_table = |error: KeyError| error.under(&format!("zone[{index}]"));
-        check_name(&zone.name, &zones, groups).map_err(in_table)?;
-        check_lists(zone, &keys.zone).map_err(in_table)?;
+        let table = format!("zone[{index}]");
+        check_name(&zone.name, &zones, groups).under(&table)?;
+        check_lists(zone, &keys.zone).under(&table)?;
 
         let size = if let Some(size) = zone.gateways {
-            in_range("gateways", size.into(), 1, keys.gateways).map_err(in_table)?
+            in_range("gateways", size.into(), 1, keys.gateways).under(&table)?
         } else {
             let share = unplaced.div_ceil(unsized_zones);
             unplaced -= share;
@@ -115,7 +115,7 @@ fn check_lists(zone: &ZoneKeys, zones: &[ZoneKeys]) -> Result<(), KeyError> {
         return Ok(());
     };
     for name in names {
-        check_known_zone(name, zones).map_err(|error| error.under("lists"))?;
+        check_known_zone(name, zones).under("lists")?;
     }
 
     if !names.contains(&zone.name) {
@@ -181,9 +181,7 @@ pub(super) fn plan(keys: &NetworkKeys, zones: &[Zone]) -> Result<NetworkPlan, Ke
     links.sort_by_key(|(_, link)| link.between.is_some());
     let mut overrides = Vec::new();
     for (index, link) in links {
-        overrides.extend(
-            link_overrides(link, zones).map_err(|error| error.under(&format!("link[{index}]")))?,
-        );
+        overrides.extend(link_overrides(link, zones).under(&format!("link[{index}]"))?);
     }
 
     let remainder_us = (keys.delay.us % 1_000) as u16;

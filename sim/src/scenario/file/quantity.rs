@@ -190,3 +190,10 @@ pub(super) fn text_of(value: &Value) -> String {
     text.as_str()
         .map_or_else(|| value.to_string(), |text| text.trim().to_owned())
 }
+
+/// Returns the items of a list. Any other value counts as a list of one.
+pub(super) fn items_of(value: &Value) -> &[Value] {
+    value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice)
+}

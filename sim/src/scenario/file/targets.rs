@@ -11,7 +11,7 @@ use std::ops::Range;
 use serde_json::Value;
 
 use super::error::suggest;
-use super::quantity::text_of;
+use super::quantity::{items_of, text_of};
 use crate::scenario::{Process, Span, WorkerGroup, Zone};
 
 /// The kind of process that a fault affects.
@@ -332,12 +332,8 @@ fn compact_offsets(offsets: Vec<usize>, all_targeted: &[usize], new_size: usize)
 
 /// Splits a string, or each string in a list, at its commas.
 fn split_names(value: &Value) -> Vec<String> {
-    let items = value
-        .as_array()
-        .map_or(std::slice::from_ref(value), Vec::as_slice);
-
     let mut names = Vec::new();
-    for item in items {
+    for item in items_of(value) {
         names.extend(text_of(item).split(',').map(|name| name.trim().to_owned()));
     }
     names

@@ -1,10 +1,9 @@
 //! Builds a workload's [`TaskShape`] from its `rollouts`, `side_calls`, `sub_agents` and `images` keys.
 
 use bytesize::ByteSize;
-use serde_json::Value;
 
-use super::distribution::Domain;
-use super::error::{KeyError, in_range};
+use super::distribution::parse_count;
+use super::error::{KeyError, Under, in_range};
 use super::keys::{ImageKeys, SideCallKeys, SubAgentKeys, WorkloadKeys};
 use super::quantity::text_of;
 use crate::workload::generate::TOKENS_MAX;
@@ -21,13 +20,13 @@ pub(super) fn task_shape(keys: &WorkloadKeys, main: &Shape) -> Result<TaskShape,
     };
 
     if let Some(table) = &keys.side_calls {
-        task.side_calls = Some(side_calls(table, main).map_err(|error| error.under("side_calls"))?);
+        task.side_calls = Some(side_calls(table, main).under("side_calls")?);
     }
     if let Some(table) = &keys.sub_agents {
-        task.sub_agents = Some(sub_agents(table, main).map_err(|error| error.under("sub_agents"))?);
+        task.sub_agents = Some(sub_agents(table, main).under("sub_agents")?);
     }
     if let Some(table) = &keys.images {
-        task.images = Some(images(table).map_err(|error| error.under("images"))?);
+        task.images = Some(images(table).under("images")?);
     }
 
     if task.images.is_some() && keys.token_ids == Some(true) {
@@ -48,8 +47,8 @@ fn side_calls(keys: &SideCallKeys, main: &Shape) -> Result<Children, KeyError> {
         probability: keys.probability.0,
         count: Distribution::constant(1),
         shape: Shape {
-            first_message: distribution("prompt_tokens", &keys.prompt_tokens, 1, TOKENS_MAX)?,
-            output: distribution("output_tokens", &keys.output_tokens, 1, TOKENS_MAX)?,
+            first_message: parse_count("prompt_tokens", &keys.prompt_tokens, 1, TOKENS_MAX)?,
+            output: parse_count("output_tokens", &keys.output_tokens, 1, TOKENS_MAX)?,
             ..Shape::SINGLE
         },
     })
@@ -60,12 +59,12 @@ fn sub_agents(keys: &SubAgentKeys, main: &Shape) -> Result<Children, KeyError> {
 
     Ok(Children {
         probability: keys.probability.0,
-        count: distribution("count", &keys.count, 1, 64)?,
+        count: parse_count("count", &keys.count, 1, 64)?,
         shape: Shape {
             prefixes: 1,
-            shared_prefix: distribution("shared_tokens", &keys.shared_tokens, 0, TOKENS_MAX)?,
-            first_message: distribution("prompt_tokens", &keys.prompt_tokens, 1, TOKENS_MAX)?,
-            turns: distribution("turns", &keys.turns, 1, 1_000)?,
+            shared_prefix: parse_count("shared_tokens", &keys.shared_tokens, 0, TOKENS_MAX)?,
+            first_message: parse_count("prompt_tokens", &keys.prompt_tokens, 1, TOKENS_MAX)?,
+            turns: parse_count("turns", &keys.turns, 1, 1_000)?,
             ..*main
         },
     })
@@ -85,9 +84,9 @@ fn images(keys: &ImageKeys) -> Result<Images, KeyError> {
 
     Ok(Images {
         probability: keys.probability.0,
-        count: distribution("count", &keys.count, 1, Images::COUNT_MAX)?,
+        count: parse_count("count", &keys.count, 1, Images::COUNT_MAX)?,
         bytes,
-        tokens: distribution("tokens", &keys.tokens, 1, 100_000)?,
+        tokens: parse_count("tokens", &keys.tokens, 1, 100_000)?,
     })
 }
 
@@ -99,10 +98,4 @@ fn require_followups(main: &Shape) -> Result<(), KeyError> {
         ));
     }
     Ok(())
-}
-
-fn distribution(key: &str, value: &Value, min: u64, max: u64) -> Result<Distribution, KeyError> {
-    Domain::Count { min, max }
-        .parse_distribution(value)
-        .map_err(|error| error.under(key))
 }

@@ -11,12 +11,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Overrides;
 use super::decode::deserialize;
-use super::distribution::Domain;
-use super::error::{KeyError, TRACE_OPTION, in_range, suggest};
+use super::distribution::{Domain, parse_count};
+use super::error::{KeyError, TRACE_OPTION, Under, in_range, suggest};
 use super::groups::GroupSize;
 use super::keys::{WorkloadKeys, ZoneKeys};
 use super::network::check_known_zone;
-use super::quantity::{Time, text_of};
+use super::quantity::{Time, items_of, text_of};
 use super::tasks::task_shape;
 use crate::workload::generate::{PAUSE_US_MAX, TOKENS_MAX};
 use crate::workload::trace::{ReadOptions, Trace};
@@ -73,9 +73,7 @@ pub(super) fn parse_workloads(
 ) -> Result<Vec<Traffic>, KeyError> {
     let empty_table = Value::Object(Default::default());
     let value = value.unwrap_or(&empty_table);
-    let tables = value
-        .as_array()
-        .map_or(std::slice::from_ref(value), Vec::as_slice);
+    let tables = items_of(value);
     if !(1..=64).contains(&tables.len()) {
         return Err(KeyError::new("workload", "expected 1 to 64 workloads"));
     }
@@ -89,7 +87,7 @@ pub(super) fn parse_workloads(
         };
         let mut workload = deserialize(table.clone())
             .and_then(|keys| build_workload(&keys, &context))
-            .map_err(|error| error.under(&path))?;
+            .under(&path)?;
 
         if workloads
             .iter()
@@ -296,7 +294,7 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
         in_range("gateways", gateways, 1, 256)?;
     }
     if let Some(zone) = &keys.zone {
-        check_known_zone(zone, context.zones).map_err(|error| error.under("zone"))?;
+        check_known_zone(zone, context.zones).under("zone")?;
         if keys.gateways.is_some() {
             let problem = "`zone` already selects the gateways; remove one of the two keys";
             return Err(KeyError::new("gateways", problem));
@@ -365,49 +363,23 @@ fn override_shape(mut shape: Shape, keys: &WorkloadKeys) -> Result<Shape, KeyErr
         shape.zipf = in_range("zipf", zipf, 0.0, 4.0)?;
     }
 
-    let tokens_from = |min| Domain::Count {
-        min,
-        max: TOKENS_MAX,
-    };
-    let turns = Domain::Count {
-        min: 1,
-        max: 10_000,
-    };
-    let distributions = [
-        (
-            "shared_tokens",
-            &keys.shared_tokens,
-            tokens_from(0),
-            &mut shape.shared_prefix,
-        ),
-        (
-            "prompt_tokens",
-            &keys.prompt_tokens,
-            tokens_from(1),
-            &mut shape.first_message,
-        ),
-        (
-            "followup_tokens",
-            &keys.followup_tokens,
-            tokens_from(0),
-            &mut shape.followup_message,
-        ),
-        (
-            "output_tokens",
-            &keys.output_tokens,
-            tokens_from(1),
-            &mut shape.output,
-        ),
-        ("turns", &keys.turns, turns, &mut shape.turns),
-        ("pause", &keys.pause, Domain::Duration, &mut shape.pause_us),
-    ];
-
-    for (key, value, domain, distribution) in distributions {
-        if let Some(value) = value {
-            *distribution = domain
-                .parse_distribution(value)
-                .map_err(|error| error.under(key))?;
-        }
+    if let Some(value) = &keys.shared_tokens {
+        shape.shared_prefix = parse_count("shared_tokens", value, 0, TOKENS_MAX)?;
+    }
+    if let Some(value) = &keys.prompt_tokens {
+        shape.first_message = parse_count("prompt_tokens", value, 1, TOKENS_MAX)?;
+    }
+    if let Some(value) = &keys.followup_tokens {
+        shape.followup_message = parse_count("followup_tokens", value, 0, TOKENS_MAX)?;
+    }
+    if let Some(value) = &keys.output_tokens {
+        shape.output = parse_count("output_tokens", value, 1, TOKENS_MAX)?;
+    }
+    if let Some(value) = &keys.turns {
+        shape.turns = parse_count("turns", value, 1, 10_000)?;
+    }
+    if let Some(value) = &keys.pause {
+        shape.pause_us = Domain::Duration.parse_distribution(value).under("pause")?;
     }
     Ok(shape)
 }
