@@ -4,7 +4,7 @@
 //! file maps events to counter names and lists the counters that a large batch must hit. "Coverage" means test coverage
 //! here, not cached blocks.
 
-use covey_events::subscriber;
+use covey_events::subscriber::{GenerationReason, SubscriberEvent};
 use covey_mesh::mesh_event::{AbortReason, DropReason, MeshEvent, RepairReason};
 use covey_mesh::output::NewReplicaId;
 
@@ -14,15 +14,11 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
     match event {
         MeshEvent::Applied { .. } => "applied",
         MeshEvent::Duplicate { .. } => "duplicate",
-        MeshEvent::Dropped {
-            reason: DropReason::Incarnation,
-        } => "dropped-incarnation",
-        MeshEvent::Dropped {
-            reason: DropReason::Limit,
-        } => "dropped-limit",
-        MeshEvent::Dropped {
-            reason: DropReason::UnknownWorker,
-        } => "dropped-unknown-worker",
+        MeshEvent::Dropped { reason } => match reason {
+            DropReason::Incarnation => "dropped-incarnation",
+            DropReason::Limit => "dropped-limit",
+            DropReason::UnknownWorker => "dropped-unknown-worker",
+        },
         MeshEvent::OtherCluster { .. } => "other-cluster",
         MeshEvent::RefusedBy { .. } => "refused-by",
         MeshEvent::SameName { .. } => "same-name",
@@ -32,47 +28,21 @@ pub const fn for_mesh_event(event: &MeshEvent) -> &'static str {
         MeshEvent::Pulled { .. } => "pulled",
         MeshEvent::ContentRequested => "content-requested",
         MeshEvent::HeldOpsDropped { .. } => "held-ops-dropped",
-        MeshEvent::RepairStarted {
-            reason: RepairReason::Bootstrap,
-            ..
-        } => "repair-bootstrap",
-        MeshEvent::RepairStarted {
-            reason: RepairReason::Trimmed,
-            ..
-        } => "repair-trimmed",
-        MeshEvent::RepairStarted {
-            reason: RepairReason::Mismatch,
-            ..
-        } => "repair-mismatch",
-        MeshEvent::RepairStarted {
-            reason: RepairReason::Unresolved,
-            ..
-        } => "repair-unresolved",
-        MeshEvent::RepairStarted {
-            reason: RepairReason::Periodic,
-            ..
-        } => "repair-periodic",
+        MeshEvent::RepairStarted { reason, .. } => match reason {
+            RepairReason::Bootstrap => "repair-bootstrap",
+            RepairReason::Trimmed => "repair-trimmed",
+            RepairReason::Mismatch => "repair-mismatch",
+            RepairReason::Unresolved => "repair-unresolved",
+            RepairReason::Periodic => "repair-periodic",
+        },
         MeshEvent::RepairDone { .. } => "repair-done",
-        MeshEvent::RepairAborted {
-            reason: AbortReason::Timeout,
-            ..
-        } => "repair-aborted-timeout",
-        MeshEvent::RepairAborted {
-            reason: AbortReason::LinkDown,
-            ..
-        } => "repair-aborted-link",
-        MeshEvent::RepairAborted {
-            reason: AbortReason::Refused,
-            ..
-        } => "repair-aborted-refused",
-        MeshEvent::RepairAborted {
-            reason: AbortReason::FutureTimestamp,
-            ..
-        } => "repair-aborted-future",
-        MeshEvent::RepairAborted {
-            reason: AbortReason::Malformed,
-            ..
-        } => "repair-aborted-malformed",
+        MeshEvent::RepairAborted { reason, .. } => match reason {
+            AbortReason::Timeout => "repair-aborted-timeout",
+            AbortReason::LinkDown => "repair-aborted-link",
+            AbortReason::Refused => "repair-aborted-refused",
+            AbortReason::FutureTimestamp => "repair-aborted-future",
+            AbortReason::Malformed => "repair-aborted-malformed",
+        },
         MeshEvent::RepairDeferred { .. } => "repair-deferred",
         MeshEvent::DigestMismatch { .. } => "digest-mismatch",
         MeshEvent::TargetsDropped { .. } => "targets-dropped",
@@ -109,41 +79,18 @@ pub const fn for_new_replica_id(reason: NewReplicaId) -> &'static str {
 ///
 /// A generation is one continuous numbering of those KV events. Each reason for starting a new one has its own counter.
 #[must_use]
-pub const fn for_subscriber_event(event: &subscriber::SubscriberEvent) -> &'static str {
-    use subscriber::{GenerationReason, SubscriberEvent};
+pub const fn for_subscriber_event(event: &SubscriberEvent) -> &'static str {
     match event {
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Late,
-            ..
-        } => "generation-late",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Gap,
-            ..
-        } => "generation-gap",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Restart,
-            ..
-        } => "generation-restart",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Recovered,
-            ..
-        } => "generation-recovered",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Outrun,
-            ..
-        } => "generation-outrun",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Stranded,
-            ..
-        } => "generation-stranded",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::Raised,
-            ..
-        } => "generation-raised",
-        SubscriberEvent::Generation {
-            reason: GenerationReason::BlockSize,
-            ..
-        } => "generation-block-size",
+        SubscriberEvent::Generation { reason, .. } => match reason {
+            GenerationReason::Late => "generation-late",
+            GenerationReason::Gap => "generation-gap",
+            GenerationReason::Restart => "generation-restart",
+            GenerationReason::Recovered => "generation-recovered",
+            GenerationReason::Outrun => "generation-outrun",
+            GenerationReason::Stranded => "generation-stranded",
+            GenerationReason::Raised => "generation-raised",
+            GenerationReason::BlockSize => "generation-block-size",
+        },
         SubscriberEvent::Gap { .. } => "feed-gap",
         SubscriberEvent::HandedOff { .. } => "handed-off",
         SubscriberEvent::HandOffRefused => "hand-off-refused",

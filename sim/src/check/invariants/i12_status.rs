@@ -80,12 +80,7 @@ pub fn check(status: &Status, truth: &StatusTruth) -> Vec<Violation> {
         }
     }
 
-    mismatches
-        .into_iter()
-        .map(|description| {
-            Violation::new("I12", format!("status of {}: {description}", status.name))
-        })
-        .collect()
+    Violation::for_each("I12", &format!("status of {}", status.name), mismatches)
 }
 
 /// Describes each wrong value that the node reports about itself.

@@ -13,10 +13,7 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     }
 
     let mismatches = oracle.out_of_bounds(&node.vector, &node.state);
-    mismatches
-        .into_iter()
-        .map(|description| Violation::new("I2", format!("{}: {description}", node.name)))
-        .collect()
+    Violation::for_each("I2", &node.name, mismatches)
 }
 
 #[cfg(test)]

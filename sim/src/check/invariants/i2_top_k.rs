@@ -33,10 +33,7 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     }
     mismatches.extend(coverage_mismatches(node, oracle, &coverage));
 
-    mismatches
-        .into_iter()
-        .map(|description| Violation::new("I2", format!("{}: {description}", node.name)))
-        .collect()
+    Violation::for_each("I2", &node.name, mismatches)
 }
 
 /// Returns the incarnations that the node may have learned from KV event feeds, which its version vector does not

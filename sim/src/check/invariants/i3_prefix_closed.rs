@@ -8,7 +8,7 @@ use crate::check::oracle::Oracle;
 
 /// Reports every block whose parent is missing or older than the block itself.
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
-    let mut violations = Vec::new();
+    let mut mismatches = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
         for (path, (timestamp, depth)) in blocks {
             let parent = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
@@ -18,14 +18,13 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
                 continue;
             }
 
-            let message = format!(
-                "{}: {} covers {path:?} at depth {depth}, but its parent is missing or older",
-                node.name, key.worker
-            );
-            violations.push(Violation::new("I3", message));
+            mismatches.push(format!(
+                "{} covers {path:?} at depth {depth}, but its parent is missing or older",
+                key.worker
+            ));
         }
     }
-    violations
+    Violation::for_each("I3", &node.name, mismatches)
 }
 
 #[cfg(test)]

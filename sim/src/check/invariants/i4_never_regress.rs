@@ -7,16 +7,14 @@
 //! A removed worker is exempt if its tombstone may have been dropped, because it can then return with older state.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
-use covey_crdt::lane::LaneId;
 use covey_crdt::timestamp::Watermark;
 use covey_mesh::node::Node;
 
 use super::Violation;
-use crate::check::oracle::Oracle;
+use crate::check::oracle::{Oracle, holder_key};
 
 /// A replica's monotonic values as of the previous check.
 #[derive(Clone, Debug, Default)]
@@ -36,10 +34,7 @@ impl HighWater {
         regressions.extend(self.watermark_regressions(&current, oracle));
         *self = current;
 
-        regressions
-            .into_iter()
-            .map(|description| Violation::new("I4", format!("{name}: {description}")))
-            .collect()
+        Violation::for_each("I4", name, regressions)
     }
 
     /// Captures the node's current version vector, worker records and watermarks.
@@ -56,12 +51,7 @@ impl HighWater {
         // A holder is one of a worker's caches. Each has its own watermark.
         let mut watermarks = BTreeMap::new();
         for (worker, keyspace, placed) in node.replica().holders() {
-            let key = HolderKey {
-                worker: worker.clone(),
-                keyspace: Arc::clone(keyspace),
-                lane: LaneId::PLAIN,
-            };
-            watermarks.insert(key, placed.watermark());
+            watermarks.insert(holder_key(worker, keyspace), placed.watermark());
         }
 
         Self {

@@ -9,8 +9,7 @@ use super::{NodeState, Violation};
 
 /// Reports each cache that has blocks at or below its watermark, or has blocks although its worker is gone.
 pub(super) fn check(node: &NodeState) -> Vec<Violation> {
-    let name = &node.name;
-    let mut violations = Vec::new();
+    let mut mismatches = Vec::new();
 
     for (key, (watermark, blocks)) in &node.state.coverage {
         let worker = &key.worker;
@@ -20,19 +19,18 @@ pub(super) fn check(node: &NodeState) -> Vec<Violation> {
             .filter(|rank| rank <= watermark)
             .count();
         if evicted > 0 {
-            let message =
-                format!("{name}: {evicted} blocks of {worker} are at or below its watermark");
-            violations.push(Violation::new("I5", message));
+            mismatches.push(format!(
+                "{evicted} blocks of {worker} are at or below its watermark"
+            ));
         }
 
         let record = node.state.records.get(worker);
         let is_removed = record.is_none_or(|record| record.incarnation.is_removed());
         if is_removed && !blocks.is_empty() {
-            let message = format!("{name}: removed {worker} covers blocks");
-            violations.push(Violation::new("I5", message));
+            mismatches.push(format!("removed {worker} covers blocks"));
         }
     }
-    violations
+    Violation::for_each("I5", &node.name, mismatches)
 }
 
 #[cfg(test)]

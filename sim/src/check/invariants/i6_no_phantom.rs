@@ -9,32 +9,29 @@ use crate::check::oracle::Oracle;
 
 /// Reports the first phantom block in each cache, and any coverage that belongs to an unknown worker.
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
-    let mut violations = Vec::new();
+    let mut mismatches = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
-        let Some(record) = node.state.records.get(&key.worker) else {
-            violations.push(Violation::new(
-                "I6",
-                format!("{}: coverage of unknown {}", node.name, key.worker),
-            ));
+        let worker = &key.worker;
+        let Some(record) = node.state.records.get(worker) else {
+            mismatches.push(format!("coverage of unknown {worker}"));
             continue;
         };
 
+        let incarnation = &record.incarnation;
         let phantom = blocks.keys().find(|path| {
             if key.keyspace.is_kv_cache() {
-                !oracle.was_accepted(&key.worker, &record.incarnation, **path)
+                !oracle.was_accepted(worker, incarnation, **path)
             } else {
-                !oracle.was_accepted_by(&key.worker, &record.incarnation.boot_id, **path)
+                !oracle.was_accepted_by(worker, &incarnation.boot_id, **path)
             }
         });
         if let Some(path) = phantom {
-            let message = format!(
-                "{}: {} never accepted {path:?} in {:?}",
-                node.name, key.worker, record.incarnation
-            );
-            violations.push(Violation::new("I6", message));
+            mismatches.push(format!(
+                "{worker} never accepted {path:?} in {incarnation:?}"
+            ));
         }
     }
-    violations
+    Violation::for_each("I6", &node.name, mismatches)
 }
 
 #[cfg(test)]

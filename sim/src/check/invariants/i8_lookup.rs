@@ -11,7 +11,6 @@ use covey_crdt::change::{Change, HolderKey};
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
-use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
 use covey_engine::Hit;
 use covey_mesh::input::{Load, PendingHashes};
@@ -20,6 +19,7 @@ use covey_router::workers::Fleet;
 
 use super::{EngineStates, IndexedFeed, PeerPending, Violation, i8_reuse};
 use crate::caches::Prompt;
+use crate::check::oracle::holder_key;
 
 /// A chain to look up, with the keyspace (model, block size and hash scheme) that it belongs to.
 pub type Query = (Arc<Keyspace>, Vec<BlockHash>);
@@ -113,26 +113,24 @@ impl ReadIndex {
         loads: &Loads,
         queries: &[Query],
     ) -> Vec<Violation> {
-        let mut violations = Vec::new();
+        let mut mismatches = Vec::new();
 
         // Only a reader that still holds an old snapshot can postpone publication, and there is none here.
         let retry = self.writer.publish();
         if retry.is_some() {
-            let message =
-                format!("{name}: the index cannot be published although it has no reader");
-            violations.push(Violation::new("I8", message));
+            mismatches.push("the index cannot be published although it has no reader".to_owned());
         }
 
         let snapshot = self.index.load();
         for query in queries {
-            violations.extend(check_lookup(name, &snapshot, state, query));
+            mismatches.extend(lookup_mismatch(&snapshot, state, query));
         }
-        violations.extend(self.check_loads(name, &snapshot, loads));
-        violations
+        mismatches.extend(self.load_mismatches(&snapshot, loads));
+        Violation::for_each("I8", name, mismatches)
     }
 
-    /// Checks that the index has the total load that all other gateways put on each worker.
-    fn check_loads(&self, name: &str, snapshot: &IndexSnapshot, loads: &Loads) -> Vec<Violation> {
+    /// Describes each worker whose load in the index is not the total that all other gateways put on it.
+    fn load_mismatches(&self, snapshot: &IndexSnapshot, loads: &Loads) -> Vec<String> {
         let mut totals: BTreeMap<&WorkerId, Load> = BTreeMap::new();
         for ((replica_id, worker), load) in loads {
             let total = totals.entry(worker).or_default();
@@ -141,30 +139,28 @@ impl ReadIndex {
             }
         }
 
-        let mut violations = Vec::new();
+        let mut mismatches = Vec::new();
         for (worker, expected) in totals {
             let actual = self
                 .workers
                 .find(worker)
                 .map_or_else(Load::default, |worker| snapshot.peer_load(worker.no()));
             if actual != expected {
-                let message = format!(
-                    "{name}: the index has {actual:?} on {worker}, but the registers have {expected:?}"
-                );
-                violations.push(Violation::new("I8", message));
+                mismatches.push(format!(
+                    "the index has {actual:?} on {worker}, but the registers have {expected:?}"
+                ));
             }
         }
-        violations
+        mismatches
     }
 }
 
-/// Checks that a lookup lists each matching worker exactly once, with the same prefix length as a brute-force search.
-fn check_lookup(
-    name: &str,
+/// Describes a lookup unless it lists each matching worker once, with the same prefix length as a brute-force search.
+fn lookup_mismatch(
     snapshot: &IndexSnapshot,
     state: &Expanded,
     (keyspace, chain): &Query,
-) -> Option<Violation> {
+) -> Option<String> {
     let overlap = snapshot.lookup(keyspace, chain);
 
     // Each step of the result lists the workers that cache the same number of leading blocks.
@@ -176,10 +172,9 @@ fn check_lookup(
                     actual.insert(worker.clone(), step.depth);
                 }
                 worker => {
-                    let message = format!(
-                        "{name}: a lookup contains {worker:?}, which is unknown or a duplicate"
-                    );
-                    return Some(Violation::new("I8", message));
+                    return Some(format!(
+                        "a lookup contains {worker:?}, which is unknown or a duplicate"
+                    ));
                 }
             }
         }
@@ -190,12 +185,11 @@ fn check_lookup(
         return None;
     }
 
-    let message = format!(
-        "{name}: for {} blocks in {} the index has {actual:?}, but the replica has {expected:?}",
+    Some(format!(
+        "for {} blocks in {} the index has {actual:?}, but the replica has {expected:?}",
         chain.len(),
         keyspace.model.as_str()
-    );
-    Some(Violation::new("I8", message))
+    ))
 }
 
 /// Returns how many leading blocks of `chain` each worker caches. Workers without a match are omitted.
@@ -210,11 +204,7 @@ fn brute_force(
             continue;
         }
 
-        let key = HolderKey {
-            worker: worker.clone(),
-            keyspace: Arc::clone(keyspace),
-            lane: LaneId::PLAIN,
-        };
+        let key = holder_key(worker, keyspace);
         let depth = placed_depth(state, &key, chain).max(feed_depth(state, &key, chain));
         if depth > 0 {
             depths.insert(key.worker, depth as u32);

@@ -13,7 +13,7 @@ use covey_crdt::lane::Tier;
 use covey_crdt::replica::ExpandedFeed;
 use covey_engine::Hit;
 use covey_router::ReuseSettings;
-use covey_router::index::IndexSnapshot;
+use covey_router::index::{IndexSnapshot, Reuse};
 use covey_router::workers::WorkerNo;
 
 use super::Violation;
@@ -71,7 +71,7 @@ pub(super) fn check(
         let first_wrong = predictions
             .iter()
             .zip(&hits)
-            .position(|(prediction, hit)| !prediction.matches(*hit));
+            .position(|(prediction, hit)| !is_correct(prediction, *hit));
         let Some(index) = first_wrong else {
             return Ok(hits);
         };
@@ -86,27 +86,13 @@ pub(super) fn check(
     })
 }
 
-/// The cache hit that the index predicts for a prompt.
-#[derive(Clone, Copy)]
-struct Prediction {
-    /// Tokens reused from any tier.
-    tokens: u64,
-    /// Tokens reused from host memory.
-    host_tokens: u64,
-}
-
-impl Prediction {
-    fn matches(self, hit: Hit) -> bool {
-        self.tokens == u64::from(hit.tokens()) && self.host_tokens == u64::from(hit.host_tokens)
-    }
+fn is_correct(prediction: &Reuse, hit: Hit) -> bool {
+    prediction.tokens == u64::from(hit.tokens())
+        && prediction.host_tokens == u64::from(hit.host_tokens)
 }
 
 /// Looks up each prompt in the index. A worker that the index does not know is predicted to reuse nothing.
-fn predict(
-    snapshot: &IndexSnapshot,
-    number: Option<WorkerNo>,
-    prompts: &[Prompt],
-) -> Vec<Prediction> {
+fn predict(snapshot: &IndexSnapshot, number: Option<WorkerNo>, prompts: &[Prompt]) -> Vec<Reuse> {
     let keyspace = keyspace();
     let settings = ReuseSettings::default();
 
@@ -114,13 +100,7 @@ fn predict(
         .iter()
         .map(|prompt| {
             let lookup = snapshot.reuse(&keyspace, &prompt.chain, prompt.tokens.into(), &settings);
-            let reuse = number
-                .map(|number| lookup.for_worker(number))
-                .unwrap_or_default();
-            Prediction {
-                tokens: reuse.tokens,
-                host_tokens: reuse.host_tokens,
-            }
+            number.map_or_else(Reuse::default, |number| lookup.for_worker(number))
         })
         .collect()
 }
@@ -144,23 +124,21 @@ fn may_have_unseen_groups(feed: &ExpandedFeed, cache: &Cache) -> bool {
 fn misprediction(
     IndexedFeed { name, worker, feed }: IndexedFeed<'_>,
     prompt: &Prompt,
-    prediction: Prediction,
+    prediction: Reuse,
     hit: Hit,
     cache: &Cache,
 ) -> Violation {
-    let Prediction {
-        tokens,
-        host_tokens,
-    } = prediction;
     let layout = feed
         .layout
         .as_ref()
         .map_or_else(|| "none".to_owned(), ToString::to_string);
 
     let message = format!(
-        "{name}: for {} tokens at {worker}, the index predicts {tokens} ({host_tokens} from the host), \
+        "{name}: for {} tokens at {worker}, the index predicts {} ({} from the host), \
          but the engine with {:?} has {hit:?}; the feed is at {:?} (complete: {}, layout: {layout})",
         prompt.tokens,
+        prediction.tokens,
+        prediction.host_tokens,
         cache.groups(),
         feed.key,
         feed.is_complete,

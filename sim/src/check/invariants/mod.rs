@@ -74,6 +74,12 @@ impl Violation {
     pub(crate) const fn new(invariant: &'static str, message: String) -> Self {
         Self { invariant, message }
     }
+
+    /// Returns one violation for each mismatch that was found in `subject`, which is usually a gateway's name.
+    fn for_each(invariant: &'static str, subject: &str, mismatches: Vec<String>) -> Vec<Self> {
+        let violation = |mismatch| Self::new(invariant, format!("{subject}: {mismatch}"));
+        mismatches.into_iter().map(violation).collect()
+    }
 }
 
 /// The complete state of a node at one point in time.

@@ -5,13 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use covey_crdt::change::HolderKey;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_crdt::lane::LaneId;
 use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::Watermark;
 
-use super::{Coverage, Oracle};
+use super::{Coverage, Oracle, holder_key};
 
 impl Oracle {
     /// Describes each uncertain worker whose `state` is outside the bounds for the version vector `vector`.
@@ -61,11 +59,7 @@ impl Oracle {
         let ops = history.incarnation(incarnation?)?;
         let empty = (Watermark::LOWEST, Coverage::new());
         ops.keyspaces().find_map(|keyspace| {
-            let key = HolderKey {
-                worker: worker.clone(),
-                keyspace: keyspace.clone(),
-                lane: LaneId::PLAIN,
-            };
+            let key = holder_key(worker, keyspace);
             let (watermark, blocks) = state.coverage.get(&key).unwrap_or(&empty);
             let holder = ops.holder(keyspace)?;
 

@@ -11,12 +11,11 @@ use std::sync::Arc;
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
-use covey_crdt::lane::LaneId;
 use covey_crdt::op::Op;
 use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
 
-use super::Coverage;
 use super::paths::{PathNumber, Paths, ROOT};
+use super::{Coverage, holder_key};
 
 /// Identifies an op by its writer's replica ID and its sequence number.
 pub(super) type OpId = (ReplicaId, u64);
@@ -64,15 +63,8 @@ impl History {
             Op::Worker(update) => &update.incarnation,
         };
 
-        // Unlike `entry`, this clones the key only when it is new.
-        if !self.incarnations.contains_key(incarnation) {
-            self.incarnations
-                .insert(incarnation.clone(), IncarnationHistory::default());
-        }
-        self.incarnations
-            .get_mut(incarnation)
-            .expect("the incarnation should have been inserted above")
-            .add(paths, op_id, op);
+        let history = self.incarnations.entry(incarnation.clone()).or_default();
+        history.add(paths, op_id, op);
     }
 
     /// Returns the newest incarnation for which `vector` counts at least one op.
@@ -143,12 +135,7 @@ impl IncarnationHistory {
                 continue;
             }
 
-            let key = HolderKey {
-                worker: worker.clone(),
-                keyspace: Arc::clone(keyspace),
-                lane: LaneId::PLAIN,
-            };
-            coverage.insert(key, blocks);
+            coverage.insert(holder_key(worker, keyspace), blocks);
         }
     }
 
@@ -187,11 +174,7 @@ impl HolderHistory {
 
                 for number in new_blocks.into_iter().rev() {
                     let path = paths.get(number);
-                    let rank = LruRank {
-                        timestamp,
-                        depth: path.depth,
-                    };
-                    if rank <= watermark || blocks.len() == capacity_blocks {
+                    if path.rank(timestamp) <= watermark || blocks.len() == capacity_blocks {
                         return blocks;
                     }
                     blocks.insert(path.id, (timestamp, path.depth));
@@ -247,11 +230,7 @@ impl HolderHistory {
                 }
 
                 for (_, path) in paths.ancestors(tip) {
-                    let rank = LruRank {
-                        timestamp,
-                        depth: path.depth,
-                    };
-                    if rank > watermark
+                    if path.rank(timestamp) > watermark
                         && blocks
                             .get(&path.id)
                             .is_none_or(|(recorded, _)| *recorded < timestamp)

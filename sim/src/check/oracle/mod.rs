@@ -19,10 +19,13 @@ mod history;
 mod paths;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
+use covey_crdt::keyspace::Keyspace;
+use covey_crdt::lane::LaneId;
 use covey_crdt::op::{Op, WorkerUpdate};
 use covey_crdt::timestamp::Timestamp;
 use covey_mesh::node::Node;
@@ -100,12 +103,8 @@ impl Oracle {
 
     /// Records that some replica has a KV event feed for this incarnation of `worker`.
     pub fn record_feed(&mut self, worker: &WorkerId, incarnation: &Incarnation) {
-        if !self.has_feed(worker, incarnation) {
-            self.feeds
-                .entry(worker.clone())
-                .or_default()
-                .insert(incarnation.clone());
-        }
+        let feeds = self.feeds.entry(worker.clone()).or_default();
+        feeds.insert(incarnation.clone());
     }
 
     /// Returns whether a KV event feed was published for this incarnation of `worker`.
@@ -177,13 +176,7 @@ impl Oracle {
             self.uncertain.insert(worker.clone());
         }
 
-        if !self.history.contains_key(worker) {
-            self.history.insert(worker.clone(), History::default());
-        }
-        let history = self
-            .history
-            .get_mut(worker)
-            .expect("the worker's history should have been inserted above");
+        let history = self.history.entry(worker.clone()).or_default();
         let counted_seq = if process == ORIGINAL_PROCESS {
             seq
         } else {
@@ -384,6 +377,15 @@ impl Oracle {
             }
         }
         (incarnations, coverage)
+    }
+}
+
+/// Returns the key of a worker's only holder in a keyspace. Coverage from routed requests has no lanes.
+pub(super) fn holder_key(worker: &WorkerId, keyspace: &Arc<Keyspace>) -> HolderKey {
+    HolderKey {
+        worker: worker.clone(),
+        keyspace: Arc::clone(keyspace),
+        lane: LaneId::PLAIN,
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::timestamp::{LruRank, Timestamp};
 
 /// A path's index in [`Paths`].
 pub(super) type PathNumber = u32;
@@ -21,6 +22,14 @@ pub(super) struct Path {
     pub(super) parent: PathNumber,
     pub(super) depth: u32,
     block: BlockHash,
+}
+
+impl Path {
+    /// Returns the last block's position in the eviction order, if it was used at `timestamp`.
+    pub(super) const fn rank(self, timestamp: Timestamp) -> LruRank {
+        let depth = self.depth;
+        LruRank { timestamp, depth }
+    }
 }
 
 /// The prefix tree. The hash map is never iterated, so its order cannot affect determinism.
@@ -40,20 +49,8 @@ impl Paths {
         incarnation: &Incarnation,
         chain: &[BlockHash],
     ) {
-        // Unlike `entry`, this clones the keys only when they are new.
-        if !self.accepted.contains_key(worker) {
-            self.accepted.insert(worker.clone(), BTreeMap::new());
-        }
-        let incarnations = self
-            .accepted
-            .get_mut(worker)
-            .expect("the worker should have been inserted above");
-        if !incarnations.contains_key(incarnation) {
-            incarnations.insert(incarnation.clone(), PathSet::default());
-        }
-        let accepted = incarnations
-            .get_mut(incarnation)
-            .expect("the incarnation should have been inserted above");
+        let incarnations = self.accepted.entry(worker.clone()).or_default();
+        let accepted = incarnations.entry(incarnation.clone()).or_default();
 
         let mut id = PathId::ROOT;
         let mut parent = ROOT;
