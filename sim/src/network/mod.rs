@@ -18,10 +18,10 @@ use covey_mesh::class::Class;
 use covey_mesh::status::LinkQuality;
 
 use crate::kernel::Random;
-use crate::scenario::{Cut, NetworkPlan, PathOverride};
+use crate::scenario::{Cut, NetworkPlan, PathOverride, SendQueuePlan};
 pub use paths::Congestion;
 use paths::Paths;
-use queues::{QueueSize, SendQueues};
+use queues::SendQueues;
 pub use stream::Frame;
 use stream::FrameStream;
 
@@ -82,9 +82,8 @@ pub struct Network {
     links: Vec<Link>,
     /// The frames in transit on each [`Route`].
     streams: Vec<FrameStream>,
-    /// Send queues by sender and receiver. Only modelled for the gateways in `has_small_queues`.
+    /// Send queues by sender and receiver. Only modelled for the gateways to which the plan gives small queues.
     queues: BTreeMap<(usize, usize), SendQueues>,
-    has_small_queues: Vec<bool>,
     breaks: Random,
 }
 
@@ -92,11 +91,6 @@ impl Network {
     /// Creates a network of `nodes` gateways with all links down.
     #[must_use]
     pub fn new(seed: u64, nodes: usize, plan: NetworkPlan, idle_timeout_ms: u64) -> Self {
-        let mut has_small_queues = vec![false; nodes];
-        for node in plan.queues.iter().flat_map(|queues| &queues.nodes) {
-            has_small_queues[*node] = true;
-        }
-
         let mut network = Self {
             nodes,
             cuts: BTreeMap::new(),
@@ -107,7 +101,6 @@ impl Network {
             links: vec![Link::default(); nodes * nodes],
             streams: vec![FrameStream::default(); nodes * nodes * Class::ALL.len()],
             queues: BTreeMap::new(),
-            has_small_queues,
             breaks: Random::new(seed, "breaks"),
             plan,
         };
@@ -204,8 +197,8 @@ impl Network {
         self.apply_paths();
 
         self.plan.break_chance = 0.0;
+        self.plan.queues = None;
         self.queues.clear();
-        self.has_small_queues.fill(false);
     }
 
     /// Returns whether frames from one gateway to another arrive.
@@ -336,9 +329,9 @@ impl Network {
 
         let mut departure_us = now_us;
         let mut is_blocked = false;
-        if let Some(size) = self.queue_size(route.from) {
+        if let Some(plan) = small_queues(&self.plan, route.from) {
             let queues = self.queues.entry((route.from, route.to)).or_default();
-            let Some(queued) = queues.push(size, now_us, route.class, frame.bytes.len() as u64)
+            let Some(queued) = queues.push(plan, now_us, route.class, frame.bytes.len() as u64)
             else {
                 return Sent::Overflow;
             };
@@ -366,19 +359,6 @@ impl Network {
             deliver_us: self.streams[stream].push(frame),
             is_blocked,
         }
-    }
-
-    /// Returns a gateway's send queue size, or `None` if its queues are unbounded.
-    fn queue_size(&self, from: usize) -> Option<QueueSize> {
-        let queues = self.plan.queues.as_ref()?;
-        if !self.has_small_queues[from] {
-            return None;
-        }
-
-        Some(QueueSize {
-            bytes: queues.bytes,
-            bytes_per_s: queues.bytes_per_s,
-        })
     }
 
     /// Returns the frame that is delivered next on a route.
@@ -427,8 +407,8 @@ impl Network {
     /// # Errors
     /// If the queue is still too full, returns how many microseconds to wait before trying again.
     pub fn unblock(&mut self, from: usize, to: usize, now_us: u64) -> Result<(), u64> {
-        match (self.queue_size(from), self.queues.get_mut(&(from, to))) {
-            (Some(size), Some(queues)) => queues.unblock(size, now_us),
+        match (&self.plan.queues, self.queues.get_mut(&(from, to))) {
+            (Some(plan), Some(queues)) => queues.unblock(plan, now_us),
             _ => Ok(()),
         }
     }
@@ -489,6 +469,12 @@ impl Network {
     pub fn lowest_bandwidth(&self) -> Option<u64> {
         self.paths.lowest_bandwidth()
     }
+}
+
+/// Returns the limits of a gateway's send queues, or `None` if they are unbounded.
+fn small_queues(plan: &NetworkPlan, node: usize) -> Option<&SendQueuePlan> {
+    let queues = plan.queues.as_ref()?;
+    queues.nodes.contains(&node).then_some(queues)
 }
 
 #[cfg(test)]

@@ -7,18 +7,11 @@
 
 use covey_mesh::class::Class;
 
-/// The capacity and drain rate of each queue.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct QueueSize {
-    pub(super) bytes: u64,
-    pub(super) bytes_per_s: u64,
-}
+use crate::scenario::SendQueuePlan;
 
-impl QueueSize {
-    /// Returns the time needed to send `bytes`.
-    const fn drain_us(self, bytes: u64) -> u64 {
-        bytes * 1_000_000 / self.bytes_per_s
-    }
+/// Returns the time that a queue needs to send `bytes`.
+const fn drain_us(plan: &SendQueuePlan, bytes: u64) -> u64 {
+    bytes * 1_000_000 / plan.bytes_per_s
 }
 
 /// The result of enqueueing a frame.
@@ -39,9 +32,9 @@ struct Queue {
 
 impl Queue {
     /// Removes the bytes that were sent since the last drain.
-    fn drain(&mut self, size: QueueSize, now_us: u64) {
+    fn drain(&mut self, plan: &SendQueuePlan, now_us: u64) {
         let sent_bytes =
-            u128::from(now_us - self.drained_at_us) * u128::from(size.bytes_per_s) / 1_000_000;
+            u128::from(now_us - self.drained_at_us) * u128::from(plan.bytes_per_s) / 1_000_000;
         if sent_bytes > 0 {
             self.bytes = self
                 .bytes
@@ -62,40 +55,40 @@ impl SendQueues {
     /// Enqueues a frame of `bytes` bytes. Returns `None` if the queue would overflow.
     pub(super) fn push(
         &mut self,
-        size: QueueSize,
+        plan: &SendQueuePlan,
         now_us: u64,
         class: Class,
         bytes: u64,
     ) -> Option<Queued> {
         let queue = &mut self.queues[class as usize];
-        queue.drain(size, now_us);
-        if queue.bytes > 0 && queue.bytes + bytes > size.bytes {
+        queue.drain(plan, now_us);
+        if queue.bytes > 0 && queue.bytes + bytes > plan.bytes {
             return None;
         }
         queue.bytes += bytes;
 
-        let high_water_bytes = size.bytes / 4 * 3;
+        let high_water_bytes = plan.bytes / 4 * 3;
         let becomes_blocked =
             class == Class::Push && queue.bytes > high_water_bytes && !self.is_blocked;
         self.is_blocked |= becomes_blocked;
 
         Some(Queued {
-            drain_us: size.drain_us(queue.bytes),
+            drain_us: drain_us(plan, queue.bytes),
             is_blocked: becomes_blocked,
         })
     }
 
     /// Unblocks the sender if the push queue has drained enough. Otherwise, returns the microseconds left to wait.
-    pub(super) fn unblock(&mut self, size: QueueSize, now_us: u64) -> Result<(), u64> {
+    pub(super) fn unblock(&mut self, plan: &SendQueuePlan, now_us: u64) -> Result<(), u64> {
         let queue = &mut self.queues[Class::Push as usize];
-        queue.drain(size, now_us);
+        queue.drain(plan, now_us);
 
-        let low_water_bytes = size.bytes / 4;
+        let low_water_bytes = plan.bytes / 4;
         if queue.bytes <= low_water_bytes {
             self.is_blocked = false;
             return Ok(());
         }
-        Err(size.drain_us(queue.bytes - low_water_bytes) + 1)
+        Err(drain_us(plan, queue.bytes - low_water_bytes) + 1)
     }
 
     pub(super) const fn is_blocked(&self) -> bool {
@@ -107,7 +100,8 @@ impl SendQueues {
 mod tests {
     use super::*;
 
-    const SIZE: QueueSize = QueueSize {
+    const PLAN: &SendQueuePlan = &SendQueuePlan {
+        nodes: Vec::new(),
         bytes: 1_000,
         bytes_per_s: 1_000_000,
     };
@@ -121,25 +115,25 @@ mod tests {
                 is_blocked,
             })
         };
-        assert_eq!(queues.push(SIZE, 0, Class::Push, 700), queued(700, false));
-        assert_eq!(queues.push(SIZE, 0, Class::Push, 200), queued(900, true));
-        assert_eq!(queues.push(SIZE, 0, Class::Push, 200), None);
+        assert_eq!(queues.push(PLAN, 0, Class::Push, 700), queued(700, false));
+        assert_eq!(queues.push(PLAN, 0, Class::Push, 200), queued(900, true));
+        assert_eq!(queues.push(PLAN, 0, Class::Push, 200), None);
         assert_eq!(
-            queues.push(SIZE, 0, Class::Control, 900),
+            queues.push(PLAN, 0, Class::Control, 900),
             queued(900, false),
             "each class has its own queue"
         );
-        assert_eq!(queues.push(SIZE, 0, Class::Control, 900), None);
-        assert_eq!(queues.unblock(SIZE, 0), Err(651));
-        assert_eq!(queues.unblock(SIZE, 651), Ok(()));
+        assert_eq!(queues.push(PLAN, 0, Class::Control, 900), None);
+        assert_eq!(queues.unblock(PLAN, 0), Err(651));
+        assert_eq!(queues.unblock(PLAN, 651), Ok(()));
         assert!(!queues.is_blocked());
-        assert_eq!(queues.push(SIZE, 900, Class::Push, 500), queued(500, false));
+        assert_eq!(queues.push(PLAN, 900, Class::Push, 500), queued(500, false));
     }
 
     #[test]
     fn a_frame_larger_than_the_queue_is_accepted_if_the_queue_is_empty() {
         let mut queues = SendQueues::default();
-        assert!(queues.push(SIZE, 0, Class::Repair, 5_000).is_some());
-        assert!(queues.push(SIZE, 10, Class::Repair, 1).is_none());
+        assert!(queues.push(PLAN, 0, Class::Repair, 5_000).is_some());
+        assert!(queues.push(PLAN, 10, Class::Repair, 1).is_none());
     }
 }
