@@ -12,7 +12,7 @@ use covey_engine::{Engine, Hit, Job};
 
 use super::active_blocks::ActiveBlocks;
 use super::prefix_lru::PrefixLru;
-use super::rules::{Query, Rule, WorkerState};
+use super::rules::{self, Query, Rule, WorkerState};
 use crate::kernel::Random;
 use crate::scenario::{Method, Plan, Serving, WorkerGroup, WorkerRole};
 use crate::workload::ClientRequest;
@@ -23,6 +23,7 @@ const REQUESTS_MIN: u64 = 200;
 /// The routing state of a baseline method. One instance serves all gateways.
 #[derive(Debug)]
 pub(crate) struct BaselineRouter {
+    method: Method,
     rule: Rule,
     /// The worker that last served each session. The map is never iterated, so its order cannot affect a run.
     sessions: HashMap<u64, usize>,
@@ -69,16 +70,17 @@ struct RoutedPrompt {
 impl BaselineRouter {
     /// Creates the baseline router for a plan. Returns `None` if the plan's method uses Covey's router.
     pub(crate) fn for_plan(plan: &Plan, serving: &Serving, block_tokens: u32) -> Option<Self> {
-        let rule = Rule::for_method(serving.method)?;
-        let syncer =
-            (serving.method == Method::LlmDSyncer).then(|| Syncer::new(plan, block_tokens));
-        let active = if rule == Rule::Dynamo {
+        let method = serving.method;
+        let rule = rules::for_method(method)?;
+        let syncer = (method == Method::LlmDSyncer).then(|| Syncer::new(plan, block_tokens));
+        let active = if method == Method::Dynamo {
             vec![ActiveBlocks::default(); plan.workers]
         } else {
             Vec::new()
         };
 
         Some(Self {
+            method,
             rule,
             sessions: HashMap::new(),
             block_tokens,
@@ -106,7 +108,7 @@ impl BaselineRouter {
         self.tie_breaker.shuffle(&mut candidates);
 
         // With prefill/decode disaggregation, only the prefill workers' caches matter. Pick decode workers by load.
-        if self.rule != Rule::Random
+        if self.method != Method::Random
             && candidates
                 .iter()
                 .all(|candidate| candidate.group.role == WorkerRole::Decode)
@@ -122,7 +124,7 @@ impl BaselineRouter {
             .iter()
             .map(|candidate| self.worker_state(candidate, gateway, job, blocks))
             .collect();
-        let prefix_key = if self.rule == Rule::DualMap {
+        let prefix_key = if self.method == Method::Dualmap {
             let cold_prefix = self.popularity.first_cold(blocks, workers.len());
             cold_prefix.unwrap_or_else(|| self.tie_breaker.next_u64())
         } else {
@@ -135,7 +137,7 @@ impl BaselineRouter {
             prefix_key,
             pinned,
         };
-        let worker = self.rule.select(&query, &workers)?;
+        let worker = (self.rule)(&query, &workers)?.worker;
 
         if let Some(session) = request.session {
             self.sessions.insert(session, worker);
@@ -176,8 +178,8 @@ impl BaselineRouter {
             }
             // These rules ignore caches, so the lookup can be skipped.
             None if matches!(
-                self.rule,
-                Rule::StickTable | Rule::LeastConnections | Rule::Random
+                self.method,
+                Method::StickTable | Method::LeastConnections | Method::Random
             ) =>
             {
                 Hit::default()

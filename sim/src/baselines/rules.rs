@@ -11,28 +11,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::scenario::Method;
 
-/// A baseline's routing algorithm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rule {
-    /// Picks a worker uniformly at random.
-    Random,
-    /// Session affinity, with least connections for new sessions.
-    StickTable,
-    /// Picks the worker with the fewest requests.
-    LeastConnections,
-    /// Minimizes the product of pending prefill tokens and request count.
-    LMetric,
-    /// Balances first turns by load. Follow-ups go to the longest prefix match, unless that would miss the TTFT limit.
-    SMetric,
-    /// Minimizes in-flight tokens among the workers that have most of the prompt cached.
-    LlmD,
-    /// Session affinity, falling back to the lowest sum of pending prefill tokens and active blocks.
-    Dynamo,
-    /// Picks the longest prefix match if it is long enough and its worker is not overloaded.
-    Smg,
-    /// Power of two choices, where hashing the prefix determines the two workers.
-    DualMap,
-}
+/// A baseline's routing algorithm. Returns the selected worker, or `None` if there are no workers.
+pub(super) type Rule = for<'a> fn(&Query, &'a [WorkerState]) -> Option<&'a WorkerState>;
 
 /// What the algorithms know about a request.
 #[derive(Clone, Copy, Debug)]
@@ -85,46 +65,32 @@ impl WorkerState {
     }
 }
 
-impl Rule {
-    /// Returns a baseline method's algorithm, or `None` if the method uses Covey's router.
-    pub(super) const fn for_method(method: Method) -> Option<Self> {
-        match method {
-            Method::Random => Some(Self::Random),
-            Method::StickTable => Some(Self::StickTable),
-            Method::LeastConnections => Some(Self::LeastConnections),
-            Method::Lmetric => Some(Self::LMetric),
-            Method::Smetric => Some(Self::SMetric),
-            Method::LlmD | Method::LlmDSyncer => Some(Self::LlmD),
-            Method::Dynamo => Some(Self::Dynamo),
-            Method::Smg => Some(Self::Smg),
-            Method::Dualmap => Some(Self::DualMap),
-            Method::Covey
-            | Method::CoveyEvents
-            | Method::NoAdmission
-            | Method::NoMesh
-            | Method::Hash
-            | Method::Sticky
-            | Method::LeastLoad
-            | Method::RoundRobin => None,
-        }
+/// Returns a baseline method's algorithm, or `None` if the method uses Covey's router.
+pub(super) const fn for_method(method: Method) -> Option<Rule> {
+    match method {
+        Method::Random => Some(random),
+        Method::StickTable => Some(stick_table),
+        Method::LeastConnections => Some(least_connections),
+        Method::Lmetric => Some(lmetric),
+        Method::Smetric => Some(smetric),
+        Method::LlmD | Method::LlmDSyncer => Some(llm_d),
+        Method::Dynamo => Some(dynamo),
+        Method::Smg => Some(smg),
+        Method::Dualmap => Some(dual_map),
+        Method::Covey
+        | Method::CoveyEvents
+        | Method::NoAdmission
+        | Method::NoMesh
+        | Method::Hash
+        | Method::Sticky
+        | Method::LeastLoad
+        | Method::RoundRobin => None,
     }
+}
 
-    /// Returns the selected worker's number, or `None` if `workers` is empty.
-    pub(super) fn select(self, query: &Query, workers: &[WorkerState]) -> Option<usize> {
-        let selected = match self {
-            // The caller has shuffled the workers.
-            Self::Random => workers.first(),
-            Self::StickTable => stick_table(query, workers),
-            Self::LeastConnections => least_connections(workers),
-            Self::LMetric => lmetric(query, workers),
-            Self::SMetric => smetric(query, workers),
-            Self::LlmD => llm_d(query, workers),
-            Self::Dynamo => dynamo(query, workers),
-            Self::Smg => smg(query, workers),
-            Self::DualMap => dual_map(query, workers),
-        };
-        selected.map(|state| state.worker)
-    }
+/// Picks a worker uniformly at random, because the caller has shuffled them.
+const fn random<'a>(_: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
+    workers.first()
 }
 
 fn pinned_worker<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
@@ -133,14 +99,17 @@ fn pinned_worker<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a Wo
         .find(|state| Some(state.worker) == query.pinned)
 }
 
+/// Applies session affinity, with least connections for new sessions.
 fn stick_table<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
-    pinned_worker(query, workers).or_else(|| least_connections(workers))
+    pinned_worker(query, workers).or_else(|| least_connections(query, workers))
 }
 
-fn least_connections(workers: &[WorkerState]) -> Option<&WorkerState> {
+/// Picks the worker with the fewest requests.
+fn least_connections<'a>(_: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     workers.iter().min_by_key(|worker| worker.backlog.requests)
 }
 
+/// Minimizes the product of pending prefill tokens and request count.
 fn lmetric<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     workers.iter().min_by_key(|worker| {
         worker.pending_tokens(query) * (u64::from(worker.backlog.requests) + 1)
@@ -182,6 +151,7 @@ fn smetric<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerSt
 }
 
 /// Prefers workers that have at least 80 % of the prompt cached, unless their queue is much longer than the shortest.
+/// Among the preferred workers, minimizes the in-flight tokens.
 fn llm_d<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     const EXTRA_WAIT_S_MAX: f64 = 18.0;
 
@@ -205,7 +175,8 @@ fn llm_d<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerStat
     workers.iter().min_by_key(in_flight)
 }
 
-/// Applies soft session affinity: a session stays on its worker until that worker's KV cache is nearly full.
+/// Applies soft session affinity: a session stays on its worker until that worker's KV cache is nearly full. Otherwise,
+/// minimizes the sum of pending prefill tokens and active blocks.
 fn dynamo<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     /// Dynamo's `--active-decode-blocks-threshold`.
     const KV_USAGE_MAX: f64 = 0.9;
@@ -257,7 +228,8 @@ fn smg<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState>
     })
 }
 
-/// Hashes the prefix to two workers. Picks the better cache match, or the faster worker if that match is too slow.
+/// Applies the power of two choices, where hashing the prefix determines the two workers. Picks the better cache match,
+/// or the faster worker if that match is too slow.
 fn dual_map<'a>(query: &Query, workers: &'a [WorkerState]) -> Option<&'a WorkerState> {
     const TTFT_LIMIT_S: f64 = 5.0;
 
@@ -288,7 +260,7 @@ mod tests {
 
     /// Selects among workers with cached tokens, queued tokens and requests, for a later turn with 10,000 tokens. An
     /// engine computes 1,000 tokens per second, and each request has a context of 1,000 tokens.
-    fn selected(rule: Rule, workers: &[(u64, u64, u32)]) -> usize {
+    fn selected(method: Method, workers: &[(u64, u64, u32)]) -> usize {
         let query = Query {
             prompt_tokens: 10_000,
             is_followup: Some(true),
@@ -310,12 +282,13 @@ mod tests {
             },
         };
         let workers: Vec<_> = workers.iter().enumerate().map(state).collect();
-        rule.select(&query, &workers).expect("there are workers")
+        let rule = for_method(method).expect("a baseline");
+        rule(&query, &workers).expect("there are workers").worker
     }
 
     #[test]
     fn sessions_stay_at_a_busy_worker_unless_a_rule_protects_it() {
-        let stays = |rule: Rule, pinned, waiting, kv_usage| {
+        let stays = |method: Method, pinned, waiting, kv_usage| {
             let query = Query {
                 prompt_tokens: 100,
                 is_followup: Some(true),
@@ -336,35 +309,36 @@ mod tests {
                 kv_usage,
                 ..idle
             };
-            rule.select(&query, &[holder, idle]) == Some(1)
+            let rule = for_method(method).expect("a baseline");
+            rule(&query, &[holder, idle]).is_some_and(|state| state.worker == 1)
         };
         assert!(
-            stays(Rule::StickTable, Some(1), 99, 1.0) && !stays(Rule::StickTable, None, 0, 0.0)
+            stays(Method::StickTable, Some(1), 99, 1.0) && !stays(Method::StickTable, None, 0, 0.0)
         );
-        assert!(stays(Rule::Dynamo, Some(1), 99, 0.9) && !stays(Rule::Dynamo, None, 0, 0.0));
-        assert!(!stays(Rule::Dynamo, Some(1), 0, 0.91));
-        assert!(stays(Rule::Smg, None, 7, 0.79));
-        assert!(!stays(Rule::Smg, None, 8, 0.0) && !stays(Rule::Smg, None, 0, 0.8));
+        assert!(stays(Method::Dynamo, Some(1), 99, 0.9) && !stays(Method::Dynamo, None, 0, 0.0));
+        assert!(!stays(Method::Dynamo, Some(1), 0, 0.91));
+        assert!(stays(Method::Smg, None, 7, 0.79));
+        assert!(!stays(Method::Smg, None, 8, 0.0) && !stays(Method::Smg, None, 0, 0.8));
     }
 
     #[test]
     fn each_rule_leaves_a_holder_at_its_published_threshold() {
         let idle = (0, 0, 0);
         let cases = [
-            (Rule::LMetric, (9_000, 0, 8), (9_000, 0, 10)),
-            (Rule::SMetric, (9_000, 8_900, 1), (9_000, 9_100, 1)),
-            (Rule::LlmD, (8_000, 18_000, 1), (8_000, 18_100, 1)),
-            (Rule::LlmD, (8_000, 9_000, 1), (7_900, 9_000, 1)),
-            (Rule::Dynamo, (9_000, 0, 8), (9_000, 0, 10)),
-            (Rule::Smg, (3_100, 0, 5), (3_000, 0, 5)),
-            (Rule::Smg, (9_000, 0, 10), (9_000, 0, 11)),
+            (Method::Lmetric, (9_000, 0, 8), (9_000, 0, 10)),
+            (Method::Smetric, (9_000, 8_900, 1), (9_000, 9_100, 1)),
+            (Method::LlmD, (8_000, 18_000, 1), (8_000, 18_100, 1)),
+            (Method::LlmD, (8_000, 9_000, 1), (7_900, 9_000, 1)),
+            (Method::Dynamo, (9_000, 0, 8), (9_000, 0, 10)),
+            (Method::Smg, (3_100, 0, 5), (3_000, 0, 5)),
+            (Method::Smg, (9_000, 0, 10), (9_000, 0, 11)),
         ];
-        for (rule, stays, leaves) in cases {
-            assert_eq!(selected(rule, &[stays, idle]), 0, "{rule:?} {stays:?}");
-            assert_eq!(selected(rule, &[leaves, idle]), 1, "{rule:?} {leaves:?}");
+        for (method, stays, leaves) in cases {
+            assert_eq!(selected(method, &[stays, idle]), 0, "{method} {stays:?}");
+            assert_eq!(selected(method, &[leaves, idle]), 1, "{method} {leaves:?}");
         }
         let other = (8_000, 0, 0);
-        assert_eq!(selected(Rule::DualMap, &[(9_000, 4_000, 1), other]), 0);
-        assert_eq!(selected(Rule::DualMap, &[(9_000, 4_100, 1), other]), 1);
+        assert_eq!(selected(Method::Dualmap, &[(9_000, 4_000, 1), other]), 0);
+        assert_eq!(selected(Method::Dualmap, &[(9_000, 4_100, 1), other]), 1);
     }
 }
