@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::statistics::mean;
+use super::statistics::{mean, mean_if_complete};
 use crate::world::{Delays, WireBytes};
 
 /// The mesh's results in one run, or their mean over several runs.
@@ -69,7 +69,6 @@ impl MeshResults {
     /// Averages runs of the same scenario. Returns `None` if there are none.
     pub(super) fn mean(runs: &[&Self]) -> Option<Self> {
         let fault_count = runs.first()?.faults.len();
-        let total_converge_s: Option<f64> = runs.iter().map(|run| run.converge_s).sum();
 
         Some(Self {
             whole: MeshPeriod::mean(runs.iter().map(|run| &run.whole)),
@@ -79,7 +78,7 @@ impl MeshResults {
                 .collect(),
             has_converged: runs.iter().all(|run| run.has_converged),
             divergence: runs.iter().find_map(|run| run.divergence.clone()),
-            converge_s: total_converge_s.map(|total_s| total_s / runs.len() as f64),
+            converge_s: mean_if_complete(runs.iter().map(|run| run.converge_s)),
             heal_bytes: mean(runs.iter().map(|run| run.heal_bytes))?,
             bandwidth_bound_s: mean(runs.iter().map(|run| run.bandwidth_bound_s))?,
             ready_s: mean(runs.iter().map(|run| run.ready_s))?,
@@ -107,8 +106,7 @@ impl MeshPeriod {
         let average = |field: fn(&Self) -> f64| mean(runs.clone().map(field)).unwrap_or_default();
         let percentile = |field: fn(&Self) -> Option<f64>| {
             let with_updates = runs.clone().filter(|run| run.deliveries > 0.0);
-            let values: Option<Vec<f64>> = with_updates.map(field).collect();
-            mean(values?.into_iter())
+            mean_if_complete(with_updates.map(field))
         };
 
         Self {

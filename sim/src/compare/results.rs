@@ -7,7 +7,7 @@
 use covey_router::Slo;
 use serde::Serialize;
 
-use super::statistics::{coefficient_of_variation, mean, percentile, ratio};
+use super::statistics::{coefficient_of_variation, mean, mean_if_complete, percentile, ratio};
 use super::{CheckResults, EngineMetrics, MeshResults, ScalingResults};
 use crate::scenario::file::{Expectation, MeshMetric, Metric, Scenario, Unit};
 use crate::workload::RequestRole;
@@ -119,16 +119,11 @@ impl Results {
             };
         }
 
-        let period = match &expectation.workload {
-            Some(name) => {
-                &self
-                    .workloads
-                    .iter()
-                    .find(|workload| workload.name == *name)?
-                    .whole
-            }
-            None => &self.whole,
-        };
+        let mut period = &self.whole;
+        if let Some(name) = &expectation.workload {
+            let mut workloads = self.workloads.iter();
+            period = &workloads.find(|workload| workload.name == *name)?.whole;
+        }
         period.value(expectation.metric, expectation.unit)
     }
 }
@@ -592,16 +587,14 @@ fn mean_period(runs: &[&Results], select: impl Fn(&Results) -> Period) -> Period
 }
 
 fn mean_fault(runs: &[&Results], index: usize) -> FaultResults {
+    let per_run = || runs.iter().map(|run| &run.faults[index]);
+    let hit_rates = per_run().filter_map(|fault| fault.restarted_cache_hit_rate);
     FaultResults {
         name: runs[0].faults[index].name.clone(),
-        overrun_s: mean(runs.iter().map(|run| run.faults[index].overrun_s)).unwrap_or(0.0),
-        converge_s: mean_if_complete(runs, |run| run.faults[index].converge_s),
-        bandwidth_bound_s: mean(runs.iter().map(|run| run.faults[index].bandwidth_bound_s))
-            .unwrap_or(0.0),
-        restarted_cache_hit_rate: mean(
-            runs.iter()
-                .filter_map(|run| run.faults[index].restarted_cache_hit_rate),
-        ),
+        overrun_s: mean(per_run().map(|fault| fault.overrun_s)).unwrap_or(0.0),
+        converge_s: mean_if_complete(per_run().map(|fault| fault.converge_s)),
+        bandwidth_bound_s: mean(per_run().map(|fault| fault.bandwidth_bound_s)).unwrap_or(0.0),
+        restarted_cache_hit_rate: mean(hit_rates),
         during: mean_period(runs, |run| run.faults[index].during),
     }
 }
@@ -627,18 +620,11 @@ fn mean_group(runs: &[&Results], index: usize) -> GroupResults {
 }
 
 fn mean_gateway_cost(runs: &[&Results]) -> Option<GatewayCost> {
+    let costs: Vec<_> = runs.iter().map(|run| run.gateway).collect::<Option<_>>()?;
     Some(GatewayCost {
-        sent_bytes_per_s: mean_if_complete(runs, |run| Some(run.gateway?.sent_bytes_per_s))?,
-        memory_estimate_bytes: mean_if_complete(runs, |run| {
-            Some(run.gateway?.memory_estimate_bytes)
-        })?,
+        sent_bytes_per_s: mean(costs.iter().map(|cost| cost.sent_bytes_per_s))?,
+        memory_estimate_bytes: mean(costs.iter().map(|cost| cost.memory_estimate_bytes))?,
     })
-}
-
-/// Returns the mean of a value, or `None` if any run lacks it.
-fn mean_if_complete(runs: &[&Results], select: impl Fn(&Results) -> Option<f64>) -> Option<f64> {
-    let sum: Option<f64> = runs.iter().map(|run| select(run)).sum();
-    ratio(sum?, runs.len() as f64)
 }
 
 #[cfg(test)]

@@ -9,6 +9,11 @@ pub(super) fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
     ratio(sum, count)
 }
 
+/// Returns the mean, or `None` if any value is missing.
+pub(super) fn mean_if_complete(values: impl Iterator<Item = Option<f64>>) -> Option<f64> {
+    mean(values.collect::<Option<Vec<_>>>()?.into_iter())
+}
+
 /// Returns the sample standard deviation, which requires at least two values.
 #[must_use]
 pub fn deviation(values: &[f64]) -> Option<f64> {

@@ -26,6 +26,9 @@ pub const CHECKED_SEEDS: Range<u64> = 0..500;
 /// By default, every 50th seed runs twice to verify determinism.
 pub const DETERMINISM_CHECK_INTERVAL: u64 = 50;
 
+/// Executes a plan with an optional tracer, like [`run_traced`].
+pub type Runner<'a> = &'a (dyn Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome + Sync);
+
 /// A batch of seeds.
 #[derive(Clone, Debug)]
 pub struct Batch {
@@ -123,11 +126,7 @@ pub fn swarm(seeds: Range<u64>, jobs: usize, on_seed: impl Fn(u64, bool) + Sync)
 }
 
 /// Like [`swarm`], but takes all options from `batch` and executes each plan with `run`.
-pub fn swarm_by(
-    batch: &Batch,
-    run: &(impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome + Sync),
-    on_seed: impl Fn(u64, bool) + Sync,
-) -> Report {
+pub fn swarm_by(batch: &Batch, run: Runner<'_>, on_seed: impl Fn(u64, bool) + Sync) -> Report {
     // `par_bridge` starts the seeds in order, so a batch that runs out of time leaves no gaps.
     let seeds = batch
         .seeds
@@ -156,11 +155,7 @@ struct SeedResult {
 }
 
 /// Runs the plan generated from `seed`, and repeats it if `batch` selects the seed for the determinism check.
-fn run_seed(
-    seed: u64,
-    batch: &Batch,
-    run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
-) -> SeedResult {
+fn run_seed(seed: u64, batch: &Batch, run: Runner<'_>) -> SeedResult {
     let start_cpu_s = thread_cpu_s();
     let plan = Plan::from_seed(seed);
     let mut outcome = run_guarded(&plan, None, run);
@@ -204,11 +199,7 @@ pub fn run_traced(plan: &Plan, tracer: Option<Box<dyn Tracer>>) -> Outcome {
 }
 
 /// Runs a plan, and converts a panic into an outcome with a `panic` violation.
-fn run_guarded(
-    plan: &Plan,
-    tracer: Option<Box<dyn Tracer>>,
-    run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
-) -> Outcome {
+fn run_guarded(plan: &Plan, tracer: Option<Box<dyn Tracer>>, run: Runner<'_>) -> Outcome {
     catch_unwind(AssertUnwindSafe(|| run(plan, tracer))).unwrap_or_else(|panic| Outcome {
         violations: vec![Violation::new(
             "panic",
@@ -246,7 +237,7 @@ fn check_determinism(
     plan: &Plan,
     first: &Outcome,
     second: &Outcome,
-    run: &impl Fn(&Plan, Option<Box<dyn Tracer>>) -> Outcome,
+    run: Runner<'_>,
 ) -> Option<Violation> {
     let are_identical = first.trace == second.trace
         && first.events == second.events

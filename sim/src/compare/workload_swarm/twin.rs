@@ -2,7 +2,6 @@
 //!
 //! Both runs get the same seed, and therefore the same clients. A twin needs no model of what the router should do.
 
-use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum as _;
@@ -20,7 +19,8 @@ const HEALED_MS_MIN: u64 = 60_000;
 const MEASURED_MS_MIN: u64 = 20_000;
 
 /// How a twin run differs from Covey's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Twin {
     /// A single gateway serves all clients (I16). Both runs keep the workers' faults, and Covey's keeps its wrong clocks.
     OneGateway,
@@ -30,6 +30,7 @@ pub enum Twin {
     /// Each zone's gateways list only their own workers (I21). Only workloads that then meet their SLO are compared.
     SeparateZones,
     /// Another method routes the requests (I17, I20).
+    #[strum(transparent)]
     Method(Method),
     /// The routers make other random choices. The differences show how large the tolerances must be.
     Chance,
@@ -92,18 +93,6 @@ impl Twin {
             }
         }
         Some([covey, twin])
-    }
-}
-
-impl fmt::Display for Twin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::OneGateway => f.pad("one-gateway"),
-            Self::NoFault => f.pad("no-fault"),
-            Self::SeparateZones => f.pad("separate-zones"),
-            Self::Method(method) => method.fmt(f),
-            Self::Chance => f.pad("chance"),
-        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! A plan's *events* are its scheduled faults. The shrinker keeps a candidate plan only if it still fails.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::Shrinker;
 use super::numbers::to_json;
@@ -45,24 +46,14 @@ fn truncate_zones(serving: &mut Serving, nodes: usize) {
 
 /// Removes as many of the highest-numbered gateways as possible.
 pub(super) fn reduce_nodes(shrinker: &mut Shrinker<'_>) {
-    bisect(
-        shrinker,
-        "nodes",
-        NODES_MIN,
-        |plan| plan.nodes as u64,
-        |plan, nodes| with_nodes(plan, nodes as usize),
-    );
+    let nodes = shrinker.best.nodes as u64;
+    bisect(shrinker, "nodes", NODES_MIN..nodes, with_nodes);
 }
 
 /// Removes as many of the highest-numbered workers as possible.
 pub(super) fn reduce_workers(shrinker: &mut Shrinker<'_>) {
-    bisect(
-        shrinker,
-        "workers",
-        1,
-        |plan| plan.workers as u64,
-        with_workers,
-    );
+    let workers = shrinker.best.workers as u64;
+    bisect(shrinker, "workers", 1..workers, with_workers);
 }
 
 fn with_workers(plan: &Plan, workers: u64) -> Plan {
@@ -80,13 +71,8 @@ pub(super) fn reduce_duration(shrinker: &mut Shrinker<'_>) {
         shrinker.try_plan("duration", plan);
     }
 
-    bisect(
-        shrinker,
-        "duration",
-        1,
-        |plan| plan.faults_ms,
-        with_duration,
-    );
+    let faults_ms = shrinker.best.faults_ms;
+    bisect(shrinker, "duration", 1..faults_ms, with_duration);
 }
 
 fn with_duration(plan: &Plan, faults_ms: u64) -> Plan {
@@ -96,34 +82,36 @@ fn with_duration(plan: &Plan, faults_ms: u64) -> Plan {
     })
 }
 
-/// Searches for the smallest size at which the plan still fails: tries `minimum` first, then bisects.
+/// Searches for the smallest size at which the plan still fails: tries the smallest of `sizes` first, then bisects.
 ///
-/// `size` reads the size from a plan, and `resize` returns a copy of a plan with a different size.
+/// `sizes` ends at the best plan's size, and `resize` returns a copy of a plan with a different size.
 fn bisect(
     shrinker: &mut Shrinker<'_>,
     pass: &str,
-    minimum: u64,
-    size: impl Fn(&Plan) -> u64,
-    resize: impl Fn(&Plan, u64) -> Plan,
+    sizes: Range<u64>,
+    resize: fn(&Plan, u64) -> Plan,
 ) {
-    let mut too_small = minimum.saturating_sub(1);
-    while too_small + 1 < size(&shrinker.best) && !shrinker.is_budget_spent() {
-        let current = size(&shrinker.best);
-        let candidate = if too_small < minimum {
-            minimum
+    let mut too_small = sizes.start - 1;
+    let mut current = sizes.end;
+    while too_small + 1 < current && !shrinker.is_budget_spent() {
+        let candidate = if too_small < sizes.start {
+            sizes.start
         } else {
-            too_small + (current - too_small) / 2
+            too_small.midpoint(current)
         };
 
         let plan = resize(&shrinker.best, candidate);
-        if !shrinker.try_plan(pass, plan) {
+        if shrinker.try_plan(pass, plan) {
+            current = candidate;
+        } else {
             too_small = candidate;
         }
     }
 }
 
 /// Returns a copy of `plan` with only the first `nodes` gateways, and without settings or faults for the others.
-fn with_nodes(plan: &Plan, nodes: usize) -> Plan {
+fn with_nodes(plan: &Plan, nodes: u64) -> Plan {
+    let nodes = nodes as usize;
     let mut plan = Plan {
         nodes,
         ..plan.clone()
