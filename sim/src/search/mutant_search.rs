@@ -10,10 +10,10 @@ use covey_mesh::limits::Sizes;
 use rayon::prelude::*;
 use serde::Serialize;
 
+use super::mutant::{FoundBy, Mutant};
+use super::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
 use crate::compare::{RandomScenario, Twin, TwinRun};
-use crate::scenario::Plan;
-use crate::search::mutant::{FoundBy, Mutant};
-use crate::search::swarm::{CHECKED_SEEDS, on_threads, without_panic_messages};
+use crate::scenario::{Plan, is_scheduling_seed};
 use crate::world::{RunOptions, World};
 
 /// A run that reaches this many events is aborted as endless. The largest runs without a mutant have a tenth as many.
@@ -119,7 +119,7 @@ fn can_trigger(mutant: Mutant, seed: u64) -> bool {
         | "retry-skips-admission"
         | "outage-empties-queue"
         | "failed-read-published"
-        | "usage-not-reconciled" => Plan::is_scheduling_seed(plan.seed),
+        | "usage-not-reconciled" => is_scheduling_seed(plan.seed),
         _ => true,
     }
 }

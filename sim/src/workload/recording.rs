@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use covey_engine::TOKEN_BYTES;
 use serde::Deserialize;
 
 use super::error::{TraceError, TraceProblem};
 use super::session::{Message, Prompts, Session, Turn, Workload};
 use crate::workload::lines;
-use covey_engine::TOKEN_BYTES;
 
 /// Replaces an empty response, because engines generate at least one token. Responses can be empty because recordings
 /// omit tool calls.
@@ -134,10 +134,7 @@ fn build_turn(gap_us: f64, request: Line, config: &RecordingConfig) -> Turn {
 
     Turn {
         think_time: Duration::from_micros(gap_us as u64).min(config.gap_max),
-        messages: vec![Message {
-            role: "user",
-            content: request.input,
-        }],
+        messages: vec![Message::new("user", request.input)],
         response,
     }
 }

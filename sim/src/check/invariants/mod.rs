@@ -1,7 +1,7 @@
 //! The invariant checkers. Each file is named after the number of the invariant that it checks.
 //!
 //! A checker inspects a snapshot and returns the violations that it finds. Unit tests that corrupt a correct snapshot, or
-//! [mutants](crate::search::mutant), show that the checker notices.
+//! mutants (deliberate bugs in the protocol), show that the checker notices.
 
 #[cfg(test)]
 mod fixture;
@@ -73,6 +73,12 @@ pub struct Violation {
 impl Violation {
     pub(crate) const fn new(invariant: &'static str, message: String) -> Self {
         Self { invariant, message }
+    }
+
+    /// Returns one violation for each mismatch that was found in `subject`, which is usually a gateway's name.
+    fn for_each(invariant: &'static str, subject: &str, mismatches: Vec<String>) -> Vec<Self> {
+        let violation = |mismatch| Self::new(invariant, format!("{subject}: {mismatch}"));
+        mismatches.into_iter().map(violation).collect()
     }
 }
 
