@@ -314,7 +314,7 @@ mod tests {
 
     use super::*;
     use crate::scenario::file::{Overrides, Scenario};
-    use crate::world::{Checks, RunOptions};
+    use crate::world::{Checks, RunOptions, World};
 
     const FRAME_OVERHEAD: usize = PACKET_HEADER_BYTES + STREAM_HEADER_BYTES + LENGTH_PREFIX_BYTES;
 
