@@ -20,11 +20,13 @@ use covey_crdt::codec::{DecodeError, decode_chunks, encode_chunks};
 use covey_crdt::hash::{BlockHash, PathId};
 use covey_crdt::id::ReplicaId;
 use covey_crdt::op::Op;
+use covey_crdt::replica::Replica;
 use covey_crdt::table::Table;
 use covey_crdt::timestamp::Timestamp;
 use serde_bytes::ByteBuf;
 
-use super::{Logs, ReceivedOp};
+use super::pull::Backlog;
+use super::{GatewayLogs, ReceivedOp};
 use crate::class::Class;
 use crate::context::Context;
 use crate::limits::{BULK_FRAME_TIME_MAX, LOOKAHEAD_OPS_MAX, STAGED_MAX};
@@ -154,154 +156,99 @@ impl Content {
     }
 }
 
-/// Sending and storing the hashes that ops add.
-impl Logs {
-    /// Returns how many blocks at the end of a local op's chain no worker caches yet. Must be called before the op is
-    /// applied.
-    pub(super) fn count_new_blocks(&self, op: &Op) -> u32 {
-        let chains = self.replica.chains();
-        match op.tip().and_then(|tip| chains.resolve(tip)) {
-            Some(end) => end.depth - chains.covered_depth(end),
-            None => 0,
-        }
-    }
-
-    /// Returns the rows that send `op` with the last `new_blocks` hashes of its chain, or `None` if the chain has been
-    /// evicted. There is one row per chunk, and the `encoded` op is in the last one.
-    pub(super) fn op_rows(&self, op: &Op, encoded: &[u8], new_blocks: u32) -> Option<Vec<OpRow>> {
-        let chains = self.replica.chains();
-        let mut rows = Vec::new();
-
-        if let Op::Placement(placement) = op {
-            if let Some(end) = chains.resolve(placement.tip) {
-                let chunks = chains.chunks_after(end.depth.saturating_sub(new_blocks), end);
-                rows.extend(chunks.map(|chunk| OpRow {
-                    chunk: ByteBuf::from(encode_chunks([&chunk])),
-                    ..OpRow::default()
-                }));
-            } else {
-                // A placement from before an engine restart has no effect, so it can go without its chain.
-                let record = self.replica.record(&placement.worker)?;
-                if record.incarnation <= placement.incarnation {
-                    return None;
-                }
-            }
-        }
-
-        let last_chunk = rows.pop().unwrap_or_default().chunk;
-        rows.push(OpRow {
-            op: ByteBuf::from(encoded),
-            new_blocks,
-            chunk: last_chunk,
-        });
-        Some(rows)
-    }
-
-    /// Adds a chunk to the chain store, and returns its pinned last block. Returns `None` if its prefix is missing.
-    pub(super) fn store(&mut self, chunk: &ChainChunk) -> Option<BlockRef> {
-        // Decoding has already rejected chains that are too long.
-        self.replica.insert_chunk(chunk).ok().flatten()
-    }
-
+/// Keeping received chunks until they are used.
+impl Content {
     /// Stores encoded chunks, and keeps them until the op or repair reply that uses them can follow. A chunk whose
     /// prefix is missing is dropped, and will be requested again.
     pub(crate) fn stage_chunks(
         &mut self,
+        replica: &mut Replica,
         now: MonoTime,
         encoded: &[u8],
     ) -> Result<(), DecodeError> {
         for chunk in decode_chunks(encoded)? {
-            self.stage(now, &chunk);
+            self.stage(replica, now, &chunk);
         }
         Ok(())
     }
 
     /// Stages one chunk. Returns the depth of its last block, or `None` if its prefix is missing.
-    fn stage(&mut self, now: MonoTime, chunk: &ChainChunk) -> Option<u32> {
-        let chunk_end = self.store(chunk)?;
-        self.content.staged.push_back((now, chunk_end));
+    fn stage(&mut self, replica: &mut Replica, now: MonoTime, chunk: &ChainChunk) -> Option<u32> {
+        let chunk_end = store_chunk(replica, chunk)?;
+        self.staged.push_back((now, chunk_end));
 
-        if self.content.staged.len() > STAGED_MAX
-            && let Some((_, oldest)) = self.content.staged.pop_front()
+        if self.staged.len() > STAGED_MAX
+            && let Some((_, oldest)) = self.staged.pop_front()
         {
-            self.replica.release(oldest);
+            replica.release(oldest);
         }
         Some(chunk_end.depth)
     }
 
     /// Unpins the staged chunks whose op or repair reply must have arrived by now.
-    pub(super) fn release_staged(&mut self, now: MonoTime) {
-        while let Some(&(staged_at, chunk_end)) = self.content.staged.front()
+    pub(super) fn release_staged(&mut self, replica: &mut Replica, now: MonoTime) {
+        while let Some(&(staged_at, chunk_end)) = self.staged.front()
             && now.since(staged_at) >= BULK_FRAME_TIME_MAX
         {
-            self.content.staged.pop_front();
-            self.replica.release(chunk_end);
+            self.staged.pop_front();
+            replica.release(chunk_end);
         }
     }
 
-    pub(super) fn release_all_staged(&mut self) {
-        for (_, chunk_end) in self.content.staged.drain(..) {
-            self.replica.release(chunk_end);
+    pub(super) fn release_all_staged(&mut self, replica: &mut Replica) {
+        for (_, chunk_end) in self.staged.drain(..) {
+            replica.release(chunk_end);
         }
     }
 }
 
 /// Requesting the prefixes that ops are waiting for.
-impl Logs {
-    /// Applies the ops whose missing prefix has arrived, and requests the prefixes that are still missing.
-    pub(crate) fn resolve_missing_content(&mut self, ctx: &mut Context, members: &Members) {
-        // A blocked peer drops requests, so an unanswered prefetch counts as never sent.
-        let prefetched = &mut self.content.prefetched;
-        prefetched.retain(|_, retry_at| ctx.now < *retry_at);
+impl Content {
+    /// Forgets the prefetches that were not answered in time. A blocked peer drops requests, so they count as never sent.
+    pub(super) fn expire_prefetches(&mut self, now: MonoTime) {
+        self.prefetched.retain(|_, retry_at| now < *retry_at);
+    }
 
-        self.apply_unblocked(ctx);
-
-        // Without a claim or a held op, nothing is waiting for a prefix any more.
-        let Self { gateways, .. } = self;
-        self.content
-            .missing
+    /// Stops waiting for the prefixes of logs that have neither a claim nor a held op any more.
+    pub(super) fn forget_idle_logs(&mut self, gateways: &GatewayLogs) {
+        self.missing
             .retain(|writer, _| gateways.held_ops_in(writer) > 0 || gateways.is_behind(writer));
-
-        if !self.content.missing.is_empty() {
-            self.request_prefixes(ctx, members);
-        }
     }
 
-    /// Like [`Self::resolve_missing_content`], but cheap enough for every frame: only a recent op causes a request.
-    pub(crate) fn resolve_urgent_content(&mut self, ctx: &mut Context, members: &Members) {
-        self.apply_unblocked(ctx);
-
-        let mut missing = self.content.missing.values();
-        if missing.any(|prefix| prefix.attempts == 0 && !ctx.is_old(prefix.op_timestamp)) {
-            self.request_prefixes(ctx, members);
-        }
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.missing.is_empty()
     }
 
-    /// Applies the held ops whose missing prefix has arrived. They may bring the prefixes for further ops.
-    fn apply_unblocked(&mut self, ctx: &mut Context) {
-        while let Some(writer) = self.next_unblocked_log() {
-            self.content.stop_waiting(writer);
-            self.apply_held(ctx, writer);
-        }
+    /// Returns whether a recent op is waiting for a chunk that has not been requested yet.
+    pub(super) fn has_urgent_prefix(&self, ctx: &Context) -> bool {
+        let mut missing = self.missing.values();
+        missing.any(|prefix| prefix.attempts == 0 && !ctx.is_old(prefix.op_timestamp))
     }
 
-    fn next_unblocked_log(&self) -> Option<ReplicaId> {
-        let mut missing = self.content.missing.iter();
+    /// Returns a blocked log whose missing prefix has arrived.
+    pub(super) fn next_unblocked_log(&self, replica: &Replica) -> Option<ReplicaId> {
+        let mut missing = self.missing.iter();
         let (writer, _) =
-            missing.find(|(_, prefix)| self.replica.chains().resolve(prefix.tip).is_some())?;
+            missing.find(|(_, prefix)| replica.chains().resolve(prefix.tip).is_some())?;
         Some(*writer)
     }
 
     /// Requests the next chunk of each missing prefix: first from the op's sender, and then from random peers with
     /// exponential backoff.
-    fn request_prefixes(&mut self, ctx: &mut Context, members: &Members) {
-        let blocked_ops = self.content.missing.values();
+    pub(super) fn request_prefixes(
+        &mut self,
+        ctx: &mut Context,
+        members: &Members,
+        replica: &Replica,
+        backlog: &Backlog<'_>,
+    ) {
+        let blocked_ops = self.missing.values();
         let blocked_timestamps = blocked_ops.map(|prefix| prefix.op_timestamp);
-        let oldest_pulled = self.oldest_pulled_timestamp(ctx.now, members);
+        let oldest_pulled = backlog.oldest_pulled_timestamp();
         let oldest_missing = blocked_timestamps.chain(oldest_pulled).min();
 
-        let mut has_backlog = false;
-        for prefix in self.content.missing.values_mut() {
+        let mut should_prefetch = false;
+        for prefix in self.missing.values_mut() {
             // A node that catches up on several logs will probably find the prefix among their older ops.
             let waits_for_older_ops =
                 ctx.is_old(prefix.op_timestamp) && oldest_missing < Some(prefix.op_timestamp);
@@ -319,7 +266,7 @@ impl Logs {
             };
 
             let is_first_request = prefix.attempts == 0 && prefix.received_depth == 0;
-            has_backlog |= is_first_request && ctx.is_old(prefix.op_timestamp);
+            should_prefetch |= is_first_request && ctx.is_old(prefix.op_timestamp);
 
             let backoff = 2_u32.saturating_pow(prefix.attempts);
             let timeout = members.retry_timeout().saturating_mul(backoff);
@@ -329,22 +276,28 @@ impl Logs {
             request_content(ctx, source, prefix.tip, prefix.received_depth);
         }
 
-        if has_backlog {
-            self.prefetch(ctx, members);
+        if should_prefetch {
+            self.prefetch(ctx, members, replica, backlog);
         }
     }
 
     /// Requests about a frame's worth of the prefixes that the next held ops lack. A prefix that does not arrive
     /// is requested again when its op's turn comes.
-    fn prefetch(&mut self, ctx: &mut Context, members: &Members) {
-        let blocking = self.content.missing.values();
+    fn prefetch(
+        &mut self,
+        ctx: &mut Context,
+        members: &Members,
+        replica: &Replica,
+        backlog: &Backlog<'_>,
+    ) {
+        let blocking = self.missing.values();
         let requested = blocking.filter(|prefix| prefix.attempts > 0);
         let requested: BTreeSet<PathId> = requested.map(|prefix| prefix.tip.path).collect();
 
-        let ops = self.next_held_ops(ctx.now, members);
-        let lacking = self.lacking_prefixes(&ops);
+        let ops = self.next_held_ops(backlog);
+        let lacking = lacking_prefixes(replica, &ops);
 
-        let previous = std::mem::take(&mut self.content.prefetched);
+        let previous = std::mem::take(&mut self.prefetched);
         let mut bytes = 0;
         for (tip, sender) in lacking {
             if requested.contains(&tip.path) || !members.is_accepted(sender) {
@@ -360,28 +313,25 @@ impl Logs {
                 request_content(ctx, sender, tip, 0);
                 ctx.now + members.retry_timeout()
             });
-            self.content.prefetched.insert(tip.path, retry_at);
+            self.prefetched.insert(tip.path, retry_at);
         }
     }
 
     /// Returns the next ops of the blocked logs, oldest first. The list ends where an op is missing from it that could
     /// supply a later one's prefix.
-    fn next_held_ops(&self, now: MonoTime, members: &Members) -> Vec<&ReceivedOp> {
-        let pulled_logs = self.pulled_logs(now, members);
+    fn next_held_ops<'a>(&self, backlog: &Backlog<'a>) -> Vec<&'a ReceivedOp> {
+        let pulled_logs = &backlog.pulled_logs;
         let unblocked = pulled_logs
             .iter()
-            .filter(|writer| !self.content.missing.contains_key(writer));
+            .filter(|writer| !self.missing.contains_key(writer));
         let mut horizons: Vec<_> = unblocked
-            .map(|writer| self.next_timestamp_min(*writer))
+            .map(|writer| backlog.next_timestamp_min(*writer))
             .collect();
 
-        let ops_per_log = LOOKAHEAD_OPS_MAX.div_ceil(self.content.missing.len());
+        let ops_per_log = LOOKAHEAD_OPS_MAX.div_ceil(self.missing.len());
         let mut ops: Vec<&ReceivedOp> = Vec::new();
-        for writer in self.content.missing.keys() {
-            let positions = (self.vector.seq(*writer) + 1..).take(ops_per_log);
-            let held = positions.map_while(|seq| self.gateways.held_at(writer, &seq));
-            let held: Vec<&ReceivedOp> = held.map(AsRef::as_ref).collect();
-
+        for writer in self.missing.keys() {
+            let held = backlog.held_ops(*writer, ops_per_log);
             if held.len() == ops_per_log || pulled_logs.contains(writer) {
                 horizons.extend(held.last().map(|last| last.op.timestamp()));
             }
@@ -395,69 +345,11 @@ impl Logs {
         ops
     }
 
-    /// Returns the prefixes that `ops` need, and that neither the chain store nor an earlier one of them has. Each
-    /// comes with the peer that sent its op.
-    fn lacking_prefixes(&self, ops: &[&ReceivedOp]) -> Vec<(Tip, ReplicaId)> {
-        let mut unresolved: BTreeSet<PathId> = ops
-            .iter()
-            .filter_map(|held| held.prefix())
-            .filter(|prefix| self.replica.chains().resolve(*prefix).is_none())
-            .map(|prefix| prefix.path)
-            .collect();
-
-        let mut lacking = Vec::new();
-        for held in ops {
-            if let Some(prefix) = held.prefix()
-                && unresolved.remove(&prefix.path)
-            {
-                lacking.push((prefix, held.sender));
-            }
-
-            // A later turn of the conversation can build on any block that this op adds.
-            if let Some(chunk) = &held.chunk {
-                let mut path = chunk.base.path;
-                for hash in &chunk.hashes {
-                    path = path.child(*hash);
-                    unresolved.remove(&path);
-                }
-            }
-        }
-        lacking
-    }
-
-    /// Replies to a content request with one chunk. Returns `false` if the request is invalid.
-    pub(crate) fn on_content_request(
-        &self,
-        ctx: &mut Context,
-        members: &Members,
-        from: ReplicaId,
-        request: ContentRequest,
-    ) -> bool {
-        let Some(tip) = decode_tip(&request.tip) else {
-            return false;
-        };
-
-        // The reply travels with the pushes, because they are waiting for it. A blocked peer will ask again.
-        if members.get(from).is_some_and(|peer| peer.is_blocked) {
-            return true;
-        }
-
-        let chains = self.replica.chains();
-        let chunk = chains
-            .resolve(tip)
-            .and_then(|end| chains.chunks_after(request.after, end).next());
-        let reply = ContentReply {
-            request,
-            chunk: ByteBuf::from(encode_chunks(&chunk)),
-        };
-        ctx.send(from, Class::Push, &Message::ContentReply(reply));
-        true
-    }
-
     /// Stages the chunk in a reply. Returns whether a repair session is needed, because the peer lacks a prefix that
     /// this node is still waiting for.
-    pub(crate) fn on_content_reply(
+    pub(crate) fn on_reply(
         &mut self,
+        replica: &mut Replica,
         now: MonoTime,
         reply: &ContentReply,
     ) -> Result<bool, DecodeError> {
@@ -466,15 +358,15 @@ impl Logs {
             prefix.tip == tip && prefix.received_depth == reply.request.after
         };
 
-        self.content.prefetched.remove(&tip.path);
+        self.prefetched.remove(&tip.path);
 
         let Some(chunk) = decode_chunk(&reply.chunk)? else {
-            return Ok(self.content.missing.values().any(is_answered));
+            return Ok(self.missing.values().any(is_answered));
         };
 
         // If the earlier chunks have been freed in the meantime, start again from the root.
-        let received_depth = self.stage(now, &chunk).unwrap_or(0);
-        for prefix in self.content.missing.values_mut() {
+        let received_depth = self.stage(replica, now, &chunk).unwrap_or(0);
+        for prefix in self.missing.values_mut() {
             if is_answered(prefix) {
                 prefix.received_depth = received_depth;
                 prefix.attempts = 0;
@@ -483,6 +375,117 @@ impl Logs {
         }
         Ok(false)
     }
+}
+
+/// Returns how many blocks at the end of a local op's chain no worker caches yet. Must be called before the op is
+/// applied.
+pub(super) fn count_new_blocks(replica: &Replica, op: &Op) -> u32 {
+    let chains = replica.chains();
+    match op.tip().and_then(|tip| chains.resolve(tip)) {
+        Some(end) => end.depth - chains.covered_depth(end),
+        None => 0,
+    }
+}
+
+/// Returns the rows that send `op` with the last `new_blocks` hashes of its chain, or `None` if the chain has been
+/// evicted. There is one row per chunk, and the `encoded` op is in the last one.
+pub(super) fn op_rows(
+    replica: &Replica,
+    op: &Op,
+    encoded: &[u8],
+    new_blocks: u32,
+) -> Option<Vec<OpRow>> {
+    let chains = replica.chains();
+    let mut rows = Vec::new();
+
+    if let Op::Placement(placement) = op {
+        if let Some(end) = chains.resolve(placement.tip) {
+            let chunks = chains.chunks_after(end.depth.saturating_sub(new_blocks), end);
+            rows.extend(chunks.map(|chunk| OpRow {
+                chunk: ByteBuf::from(encode_chunks([&chunk])),
+                ..OpRow::default()
+            }));
+        } else {
+            // A placement from before an engine restart has no effect, so it can go without its chain.
+            let record = replica.record(&placement.worker)?;
+            if record.incarnation <= placement.incarnation {
+                return None;
+            }
+        }
+    }
+
+    let last_chunk = rows.pop().unwrap_or_default().chunk;
+    rows.push(OpRow {
+        op: ByteBuf::from(encoded),
+        new_blocks,
+        chunk: last_chunk,
+    });
+    Some(rows)
+}
+
+/// Adds a chunk to the chain store, and returns its pinned last block. Returns `None` if its prefix is missing.
+pub(super) fn store_chunk(replica: &mut Replica, chunk: &ChainChunk) -> Option<BlockRef> {
+    // Decoding has already rejected chains that are too long.
+    replica.insert_chunk(chunk).ok().flatten()
+}
+
+/// Replies to a content request with one chunk. Returns `false` if the request is invalid.
+pub(crate) fn answer_content_request(
+    ctx: &mut Context,
+    replica: &Replica,
+    members: &Members,
+    from: ReplicaId,
+    request: ContentRequest,
+) -> bool {
+    let Some(tip) = decode_tip(&request.tip) else {
+        return false;
+    };
+
+    // The reply travels with the pushes, because they are waiting for it. A blocked peer will ask again.
+    if members.get(from).is_some_and(|peer| peer.is_blocked) {
+        return true;
+    }
+
+    let chains = replica.chains();
+    let chunk = chains
+        .resolve(tip)
+        .and_then(|end| chains.chunks_after(request.after, end).next());
+    let reply = ContentReply {
+        request,
+        chunk: ByteBuf::from(encode_chunks(&chunk)),
+    };
+    ctx.send(from, Class::Push, &Message::ContentReply(reply));
+    true
+}
+
+/// Returns the prefixes that `ops` need, and that neither the chain store nor an earlier one of them has. Each
+/// comes with the peer that sent its op.
+fn lacking_prefixes(replica: &Replica, ops: &[&ReceivedOp]) -> Vec<(Tip, ReplicaId)> {
+    let mut unresolved: BTreeSet<PathId> = ops
+        .iter()
+        .filter_map(|held| held.prefix())
+        .filter(|prefix| replica.chains().resolve(*prefix).is_none())
+        .map(|prefix| prefix.path)
+        .collect();
+
+    let mut lacking = Vec::new();
+    for held in ops {
+        if let Some(prefix) = held.prefix()
+            && unresolved.remove(&prefix.path)
+        {
+            lacking.push((prefix, held.sender));
+        }
+
+        // A later turn of the conversation can build on any block that this op adds.
+        if let Some(chunk) = &held.chunk {
+            let mut path = chunk.base.path;
+            for hash in &chunk.hashes {
+                path = path.child(*hash);
+                unresolved.remove(&path);
+            }
+        }
+    }
+    lacking
 }
 
 /// Asks a peer for the chain that ends at `tip`, of which this node has the first `after` blocks.

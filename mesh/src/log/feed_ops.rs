@@ -13,7 +13,7 @@ use covey_crdt::lattice::Merged;
 use covey_crdt::stored::{FeedGap, StoredKey, StoredOp};
 
 use super::entries::Retained;
-use super::{FeedConflict, HeldFeedOp, Logs, ahead_of_replica, saturating_u32};
+use super::{FeedConflict, HeldFeedOp, Logs, ahead_of_replica, feed_head, saturating_u32};
 use crate::context::Context;
 use crate::mesh_event::MeshEvent;
 
@@ -28,7 +28,7 @@ impl Logs {
 
     /// Returns the key of the last op applied to a worker's feed.
     pub(crate) fn feed_head(&self, worker: &WorkerId) -> Option<&StoredKey> {
-        self.replica.feed(worker).map(|state| &state.key)
+        feed_head(&self.replica, worker)
     }
 
     /// Returns whether the op's feed is already at or beyond the op's position.

@@ -2,6 +2,10 @@
 //!
 //! A received op is *held* while it follows a gap, has a timestamp in the future (P14), or lacks its block hashes. The
 //! version vector counts only applied ops, so equal vectors imply equal state (I1), and it never moves backwards (I4).
+//!
+//! Every restart of a gateway adds a replica ID, so the version vector has to be *pruned* to stay bounded (I9). A full
+//! vector drops its oldest IDs with their logs, and raises its *watermark* to the newest dropped ID. Gateways adopt each
+//! other's watermarks, so they all track the same IDs. A gateway whose own ID is dropped takes a new one (P10).
 
 use std::sync::Arc;
 
@@ -13,12 +17,13 @@ use covey_crdt::mutant;
 use covey_crdt::op::Op;
 use covey_crdt::replica::ApplyError;
 
-use super::content::decode_chunk;
+use super::content::{count_new_blocks, decode_chunk, op_rows, store_chunk};
 use super::entries::Retained;
-use super::{Logs, ReceivedOp};
+use super::{Logs, ReceivedOp, saturating_u32};
 use crate::class::Class;
 use crate::context::Context;
 use crate::limits::SEQ_MAX;
+use crate::members::Members;
 use crate::mesh_event::MeshEvent;
 use crate::output::NewReplicaId;
 use crate::wire::{OpRow, Ops};
@@ -33,8 +38,8 @@ impl Logs {
 
         let seq = self.vector.seq(ctx.replica_id) + 1;
         let bytes = Bytes::from(encode_op(op));
-        let new_blocks = self.count_new_blocks(op);
-        let rows = self.op_rows(op, &bytes, new_blocks);
+        let new_blocks = count_new_blocks(&self.replica, op);
+        let rows = op_rows(&self.replica, op, &bytes, new_blocks);
         for row in rows.expect("a local op's chain must be stored") {
             self.push_queue.add_gateway_row(ctx.now, seq, row);
         }
@@ -122,7 +127,8 @@ impl Logs {
         let mut duplicates = 0;
         for row in frame.ops {
             if row.op.is_empty() {
-                self.stage_chunks(ctx.now, &row.chunk)?;
+                self.content
+                    .stage_chunks(&mut self.replica, ctx.now, &row.chunk)?;
                 continue;
             }
 
@@ -184,7 +190,7 @@ impl Logs {
     }
 
     /// Applies a gateway log's held ops in order, until reaching a gap or an op that must keep waiting.
-    pub(super) fn apply_held(&mut self, ctx: &mut Context, writer: ReplicaId) {
+    fn apply_held(&mut self, ctx: &mut Context, writer: ReplicaId) {
         loop {
             let head = self.vector.seq(writer);
             let Some((seq, held)) = self.gateways.next_held(&writer, Some(&head)) else {
@@ -212,7 +218,10 @@ impl Logs {
             return false;
         }
 
-        let pinned_chunk = received.chunk.as_ref().and_then(|chunk| self.store(chunk));
+        let pinned_chunk = received
+            .chunk
+            .as_ref()
+            .and_then(|chunk| store_chunk(&mut self.replica, chunk));
         let result = self.apply(&received.op);
         if let Some(chunk_end) = pinned_chunk {
             self.replica.release(chunk_end);
@@ -264,6 +273,41 @@ impl Logs {
         }
     }
 
+    /// Applies the ops whose missing prefix has arrived, and requests the prefixes that are still missing.
+    pub(crate) fn resolve_missing_content(&mut self, ctx: &mut Context, members: &Members) {
+        self.content.expire_prefetches(ctx.now);
+        self.apply_unblocked(ctx);
+
+        self.content.forget_idle_logs(&self.gateways);
+        if self.content.is_waiting() {
+            self.request_prefixes(ctx, members);
+        }
+    }
+
+    /// Like [`Self::resolve_missing_content`], but cheap enough for every frame: only a recent op causes a request.
+    pub(crate) fn resolve_urgent_content(&mut self, ctx: &mut Context, members: &Members) {
+        self.apply_unblocked(ctx);
+        if self.content.has_urgent_prefix(ctx) {
+            self.request_prefixes(ctx, members);
+        }
+    }
+
+    /// Applies the held ops whose missing prefix has arrived. They may bring the prefixes for further ops.
+    fn apply_unblocked(&mut self, ctx: &mut Context) {
+        while let Some(writer) = self.content.next_unblocked_log(&self.replica) {
+            self.content.stop_waiting(writer);
+            self.apply_held(ctx, writer);
+        }
+    }
+
+    fn request_prefixes(&mut self, ctx: &mut Context, members: &Members) {
+        let backlog = self
+            .pulls
+            .backlog(ctx.now, members, &self.gateways, &self.vector);
+        self.content
+            .request_prefixes(ctx, members, &self.replica, &backlog);
+    }
+
     /// Advances another gateway's log to `seq` without applying ops, because repair has already merged their effects.
     pub(crate) fn fast_forward(&mut self, ctx: &mut Context, writer: ReplicaId, seq: u64) {
         let is_ahead = seq > self.vector.seq(writer) || mutant::is_active("vector-jumps-back");
@@ -276,5 +320,64 @@ impl Logs {
         self.gateways.advance(&writer, Some(&seq), ctx.now);
         self.content.stop_waiting(writer);
         self.prune_vector(ctx);
+    }
+}
+
+/// Pruning the version vector.
+impl Logs {
+    /// Returns whether the node can publish ops under its current replica ID.
+    ///
+    /// If the version vector is full of newer IDs, it could not count this node's ops (P10). In that case, this method
+    /// halts the node and requests a new ID.
+    pub(crate) fn can_publish(&self, ctx: &mut Context) -> bool {
+        if let Some(oldest) = self.vector.oldest_if_full(ctx.sizes.replica_ids)
+            && ctx.replica_id < oldest
+        {
+            self.request_newest_replica_id(ctx);
+        }
+        !ctx.is_halted
+    }
+
+    /// Requests a replica ID above all known ones, as in a Lamport clock. The wall clock cannot be relied on for that, and
+    /// an ID just above the watermark would be the next to be dropped (P10).
+    fn request_newest_replica_id(&self, ctx: &mut Context) {
+        let writers = self.vector.replica_ids().map(|(writer, _)| writer);
+        let newest = writers.fold(self.vector.watermark(), Ord::max);
+        ctx.request_replica_id(NewReplicaId::BelowWatermark, newest.started_ms());
+    }
+
+    /// Drops the oldest replica IDs and their logs if the version vector exceeds its limit.
+    fn prune_vector(&mut self, ctx: &mut Context) {
+        let pruned = self.vector.prune(ctx.sizes.replica_ids);
+        self.remove_pruned_logs(ctx, &pruned);
+    }
+
+    /// Adopts a peer's watermark if it is higher, so that all gateways track the same replica IDs (P10).
+    pub(crate) fn raise_watermark(&mut self, ctx: &mut Context, watermark: ReplicaId) {
+        if watermark > self.vector.watermark() {
+            let pruned = self.vector.raise_watermark(watermark);
+            self.remove_pruned_logs(ctx, &pruned);
+        }
+    }
+
+    /// Removes the logs that the version vector no longer tracks. Requests a new replica ID if this node's log is one
+    /// of them.
+    fn remove_pruned_logs(&mut self, ctx: &mut Context, pruned: &[ReplicaId]) {
+        // A log from which nothing was applied has no vector entry, so `pruned` does not cover it.
+        let watermark = self.vector.watermark();
+        let below_watermark = self.gateways.ids_up_to(&watermark);
+        for writer in pruned.iter().chain(&below_watermark) {
+            self.gateways.remove(writer);
+            self.content.stop_waiting(*writer);
+        }
+
+        if !pruned.is_empty() {
+            ctx.record_event(MeshEvent::VectorCut {
+                replica_ids: saturating_u32(pruned.len()),
+            });
+        }
+        if ctx.replica_id <= watermark {
+            self.request_newest_replica_id(ctx);
+        }
     }
 }

@@ -8,20 +8,23 @@
 //! peer's report that it is further along is a *claim*, and the missing ops are *pulled* from such a peer. All these
 //! buffers are bounded (I9).
 //!
-//! - [`gateway_ops`] and [`feed_ops`] publish and apply the ops of each kind of log.
-//! - [`push`] sends new ops, and [`pull`] fetches missed ones.
-//! - [`content`] transfers the block hashes that ops refer to.
-//! - [`entries`] does the bookkeeping for each log, and [`pruning`] drops the logs of old replica IDs.
+//! `Logs` publishes and applies ops, in [`gateway_ops`] and [`feed_ops`]. It leaves the rest to its parts, which borrow
+//! only what they need:
+//!
+//! - [`PushQueue`] sends new ops.
+//! - [`Pulls`] fetches missed ops, and [`PullServer`] supplies them.
+//! - [`Content`] transfers the block hashes that ops refer to.
+//! - [`LogSet`] does the bookkeeping for each log.
 
 mod content;
 mod entries;
 mod feed_ops;
 mod gateway_ops;
-mod pruning;
 mod pull;
+mod pull_server;
 mod push;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +37,22 @@ use covey_crdt::stored::{StoredKey, StoredOp};
 use covey_crdt::timestamp::{Hlc, Timestamp};
 
 use self::content::Content;
+pub(crate) use self::content::answer_content_request;
 use self::entries::LogSet;
-use self::pull::Pulls;
+use self::pull::{NotRetained, Pulls};
+use self::pull_server::PullServer;
 use self::push::PushQueue;
 use crate::context::Context;
 use crate::limits::FEED_LOG_BYTES_MAX;
+use crate::members::Members;
 use crate::output::Output;
 use crate::version_vector::VersionVector;
+use crate::wire::{Pull, PullEnd};
+
+/// The gateway logs, by writer.
+type GatewayLogs = LogSet<ReplicaId, u64, Arc<ReceivedOp>>;
+/// The feeds, by worker.
+type FeedLogs = LogSet<WorkerId, StoredKey, Arc<HeldFeedOp>>;
 
 /// An op from another gateway's log that has not been applied yet.
 #[derive(Debug)]
@@ -86,10 +98,10 @@ pub(crate) struct FeedConflict {
 pub(crate) struct Logs {
     pub(crate) replica: Replica,
     pub(crate) vector: VersionVector,
-    pub(crate) gateways: LogSet<ReplicaId, u64, Arc<ReceivedOp>>,
-    pub(crate) feeds: LogSet<WorkerId, StoredKey, Arc<HeldFeedOp>>,
+    pub(crate) gateways: GatewayLogs,
+    pub(crate) feeds: FeedLogs,
     pub(crate) content: Content,
-    push_queue: PushQueue,
+    pub(crate) push_queue: PushQueue,
     pulls: Pulls,
     /// Detected conflicts, which the node handles once it has finished with the current input.
     pub(crate) conflicts: VecDeque<FeedConflict>,
@@ -120,6 +132,56 @@ impl Logs {
         self.clock = self.clock.max(timestamp.hlc);
     }
 
+    /// Requests missing ops from the peers that have no outstanding pull. Feeds for which `is_fetching` returns `true`
+    /// are skipped, because their full state is already being transferred.
+    pub(crate) fn pull(
+        &mut self,
+        ctx: &mut Context,
+        members: &Members,
+        is_fetching: impl Fn(&WorkerId) -> bool,
+    ) {
+        let Self { pulls, replica, .. } = self;
+
+        let mut plans = BTreeMap::new();
+        pulls.plan_gateway_pulls(ctx, members, &mut self.gateways, &self.vector, &mut plans);
+        pulls.plan_feed_pulls(
+            ctx,
+            members,
+            &mut self.feeds,
+            replica,
+            is_fetching,
+            &mut plans,
+        );
+        pulls.send(ctx, replica, plans);
+    }
+
+    /// Replies to a peer's pull. Returns `false` if the request is invalid.
+    pub(crate) fn on_pull(&mut self, ctx: &mut Context, from: ReplicaId, pull: &Pull) -> bool {
+        let server = PullServer {
+            replica: &self.replica,
+            vector: &self.vector,
+            gateways: &self.gateways,
+            feeds: &self.feeds,
+        };
+        server.serve(ctx, &mut self.push_queue, from, pull)
+    }
+
+    /// Completes the pull from a peer. Returns the logs that the peer could not supply, or `None` if the message is
+    /// invalid.
+    pub(crate) fn on_pull_end(&mut self, from: ReplicaId, end: &PullEnd) -> Option<NotRetained> {
+        self.pulls
+            .on_end(&mut self.gateways, &mut self.feeds, &self.vector, from, end)
+    }
+
+    /// Returns whether this node is pulling a backlog, rather than a few recent ops.
+    pub(crate) fn is_catching_up(&self, ctx: &Context, members: &Members) -> bool {
+        let backlog = self
+            .pulls
+            .backlog(ctx.now, members, &self.gateways, &self.vector);
+        let oldest = backlog.oldest_pulled_timestamp();
+        oldest.is_some_and(|timestamp| ctx.is_old(timestamp))
+    }
+
     /// Enforces the size and age limits on buffered ops and staged content.
     pub(crate) fn trim(&mut self, ctx: &Context) {
         let sizes = &ctx.sizes;
@@ -128,7 +190,7 @@ impl Logs {
 
         // A repair on a slow link can outlast the age limit. The peer needs the ops from that time afterwards, or it
         // would have to start another repair.
-        let gateway_log_age_max = if self.has_peer_catching_up() {
+        let gateway_log_age_max = if self.push_queue.has_peer_catching_up() {
             Duration::MAX
         } else {
             log_age_max
@@ -140,7 +202,7 @@ impl Logs {
         self.gateways
             .trim(ctx.now, sizes.log_bytes, gateway_log_age_max);
         self.feeds.trim(ctx.now, feed_log_bytes, log_age_max);
-        self.release_staged(ctx.now);
+        self.content.release_staged(&mut self.replica, ctx.now);
     }
 
     /// Passes the replica's pending changes to the host.
@@ -156,7 +218,7 @@ impl Logs {
 
     /// Discards all state associated with a peer's link.
     pub(crate) fn forget_peer(&mut self, peer: ReplicaId) {
-        self.stop_pushing_to(peer);
+        self.push_queue.stop_pushing_to(peer);
         self.pulls.forget_peer(peer);
         self.content.forget_sent(peer);
         self.gateways.forget_peer(peer);
@@ -172,7 +234,7 @@ impl Logs {
         }
 
         // Unpin the staged content, or it would stay in the chain store and the host's index forever.
-        self.release_all_staged();
+        self.content.release_all_staged(&mut self.replica);
 
         // Clear the replica instead of replacing it, so that the host is told about every removal.
         self.replica.clear();
@@ -184,6 +246,11 @@ impl Logs {
             ..Self::default()
         };
     }
+}
+
+/// Returns the key of the last op applied to a worker's feed.
+fn feed_head<'a>(replica: &'a Replica, worker: &WorkerId) -> Option<&'a StoredKey> {
+    replica.feed(worker).map(|state| &state.key)
 }
 
 /// Returns a predicate for whether a position in a worker's feed is ahead of the replica. A position from an earlier

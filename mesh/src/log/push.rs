@@ -19,7 +19,6 @@ use bytes::Bytes;
 use covey_crdt::id::ReplicaId;
 use serde_bytes::ByteBuf;
 
-use super::Logs;
 use crate::class::Class;
 use crate::context::Context;
 use crate::limits::{
@@ -78,7 +77,7 @@ struct PeerGroup {
 
 /// The published ops that have not been sent to every peer yet.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PushQueue {
+pub(crate) struct PushQueue {
     queue: VecDeque<QueuedOp>,
     queued_bytes: usize,
     /// The index of the op at the front. Indices count every op ever queued, so trimming does not change them.
@@ -200,11 +199,12 @@ impl PushQueue {
     }
 }
 
-impl Logs {
+/// Sending the queue to peers.
+impl PushQueue {
     /// Starts pushing to a peer, if not already doing so. The peer gets all soft state, but has to pull earlier ops.
     pub(crate) fn start_pushing_to(&mut self, now: MonoTime, peer: ReplicaId) {
-        let next_op = self.push_queue.end();
-        if let Entry::Vacant(entry) = self.push_queue.cursors.entry(peer) {
+        let next_op = self.end();
+        if let Entry::Vacant(entry) = self.cursors.entry(peer) {
             entry.insert(Cursor {
                 next_op,
                 is_catching_up: false,
@@ -217,60 +217,58 @@ impl Logs {
     }
 
     pub(super) fn stop_pushing_to(&mut self, peer: ReplicaId) {
-        self.push_queue.cursors.remove(&peer);
+        self.cursors.remove(&peer);
     }
 
     /// Pauses or resumes pushing this gateway's log to a peer. Feed ops and soft state are pushed either way.
     pub(crate) fn set_catching_up(&mut self, peer: ReplicaId, is_catching_up: bool) {
-        if let Some(cursor) = self.push_queue.cursors.get_mut(&peer) {
+        if let Some(cursor) = self.cursors.get_mut(&peer) {
             cursor.is_catching_up = is_catching_up;
         }
     }
 
     pub(super) fn has_peer_catching_up(&self) -> bool {
-        let mut cursors = self.push_queue.cursors.values();
+        let mut cursors = self.cursors.values();
         cursors.any(|cursor| cursor.is_catching_up)
     }
 
     /// Schedules a push after the batching delay. Needed when soft state changes or a peer becomes writable.
     pub(crate) fn schedule_push(&mut self, now: MonoTime) {
-        self.push_queue.schedule(now + PUSH_DELAY);
+        self.schedule(now + PUSH_DELAY);
     }
 
     pub(crate) const fn next_push_at(&self) -> Option<MonoTime> {
-        self.push_queue.next_push_at
+        self.next_push_at
     }
 
     /// Sends frames until all of `peers` are up to date. After [`PUSH_BYTES_PER_TURN`], yields to other inputs and
     /// schedules another push for the rest.
     pub(crate) fn push(&mut self, ctx: &mut Context, peers: &[ReplicaId], loads: &LocalLoads) {
-        self.push_queue.next_push_at = None;
+        self.next_push_at = None;
 
         let mut encoded_bytes = 0;
         loop {
-            let groups = self.push_queue.lagging_groups(peers, loads);
+            let groups = self.lagging_groups(peers, loads);
             if groups.is_empty() {
                 break;
             }
 
             for group in groups {
                 if encoded_bytes >= PUSH_BYTES_PER_TURN {
-                    self.push_queue.schedule(ctx.now);
+                    self.schedule(ctx.now);
                     return;
                 }
                 encoded_bytes += self.push_frame(ctx, &group, loads);
             }
         }
 
-        self.push_queue.trim();
+        self.trim();
     }
 
     /// Sends a group its next frame and advances the peers' cursors. Returns the number of bytes encoded.
     fn push_frame(&mut self, ctx: &mut Context, group: &PeerGroup, loads: &LocalLoads) -> usize {
         let cursor = &group.cursor;
-        let (mut frame, next_op) =
-            self.push_queue
-                .build_frame(ctx.replica_id, cursor, ctx.sizes.frame_bytes);
+        let (mut frame, next_op) = self.build_frame(ctx.replica_id, cursor, ctx.sizes.frame_bytes);
 
         let pending_bytes_max = PENDING_BYTES_PER_FRAME.min(ctx.sizes.frame_bytes);
         let (load_rows, loads_version) = loads.rows_since(cursor.loads_version);
@@ -289,7 +287,7 @@ impl Logs {
             pending,
         };
         for &peer in &group.peers {
-            self.push_queue.cursors.insert(peer, next_cursor.clone());
+            self.cursors.insert(peer, next_cursor.clone());
         }
         if frame.is_empty() {
             return 0;

@@ -44,7 +44,7 @@ use crate::limits::{
     ALL_FEEDS_PERIOD, EXPIRY_PERIOD, FEEDS_PER_FRAME, MAINTENANCE_PERIOD, REPLICA_AHEAD_MAX,
     REPLICA_IDS_PER_FRAME, Sizes,
 };
-use crate::log::Logs;
+use crate::log::{Logs, answer_content_request};
 use crate::members::{LastExchange, Members, SentVersionVector};
 use crate::mesh_event::{MeshEvent, RepairReason};
 pub use crate::node_config::NodeConfig;
@@ -274,7 +274,7 @@ impl Node {
         }
 
         let deadlines = [
-            self.logs.next_push_at(),
+            self.logs.push_queue.next_push_at(),
             self.members.next_exchange_at(),
             Some(self.next_maintenance_at),
         ];
@@ -359,12 +359,12 @@ impl Node {
             }
             Local::Pending(sets) => {
                 if loads.local.set_pending(sets) {
-                    logs.schedule_push(ctx.now);
+                    logs.push_queue.schedule_push(ctx.now);
                 }
             }
             Local::Register(register) => {
                 if loads.local.named_registers.set(register) {
-                    logs.schedule_push(ctx.now);
+                    logs.push_queue.schedule_push(ctx.now);
                 }
             }
             Local::Listed { worker, is_listed } => {
@@ -409,7 +409,7 @@ impl Node {
 
         if self.loads.local.version() != load_version_before {
             self.pace.record_activity(self.ctx.now);
-            self.logs.schedule_push(self.ctx.now);
+            self.logs.push_queue.schedule_push(self.ctx.now);
         }
     }
 
@@ -446,6 +446,7 @@ impl Node {
     /// Sends new ops and soft state to every peer that is not blocked.
     fn push(&mut self) {
         self.logs
+            .push_queue
             .push(&mut self.ctx, &self.members.writable(), &self.loads.local);
     }
 
@@ -463,7 +464,7 @@ impl Node {
             Link::Blocked(_) | Link::Writable(_) => {
                 if let Some(peer) = self.members.peers.get_mut(&replica_id) {
                     peer.is_blocked = matches!(event, Link::Blocked(_));
-                    self.logs.schedule_push(self.ctx.now);
+                    self.logs.push_queue.schedule_push(self.ctx.now);
                 }
             }
         }
@@ -550,7 +551,12 @@ impl Node {
     /// Returns whether maintenance ran.
     fn run_timers(&mut self) -> bool {
         let now = self.ctx.now;
-        if self.logs.next_push_at().is_some_and(|at| at <= now) {
+        if self
+            .logs
+            .push_queue
+            .next_push_at()
+            .is_some_and(|at| at <= now)
+        {
             self.push();
         }
 
@@ -905,7 +911,7 @@ impl Node {
             }
             Message::PullEnd(end) => self.on_pull_end(from, &end),
             Message::ContentRequest(request) => {
-                if !logs.on_content_request(ctx, members, from, request) {
+                if !answer_content_request(ctx, &logs.replica, members, from, request) {
                     ctx.reject_frame(from);
                 }
             }
@@ -918,7 +924,8 @@ impl Node {
             }
             Message::RepairContent(content) => {
                 repair.on_content(from, content.chunks.len());
-                if let Err(error) = logs.stage_chunks(ctx.now, &content.chunks) {
+                let replica = &mut logs.replica;
+                if let Err(error) = logs.content.stage_chunks(replica, ctx.now, &content.chunks) {
                     ctx.reject_frame_at(from, error.offset);
                 }
             }
@@ -983,7 +990,7 @@ impl Node {
     /// Handles block hashes that this node requested. Falls back to a repair session if the peer cannot supply them.
     fn on_content_reply(&mut self, from: ReplicaId, reply: &ContentReply) {
         let Self { ctx, logs, .. } = self;
-        match logs.on_content_reply(ctx.now, reply) {
+        match logs.content.on_reply(&mut logs.replica, ctx.now, reply) {
             Ok(true) => self.repair.start(ctx, logs, from, RepairReason::Unresolved),
             Ok(false) => logs.resolve_missing_content(ctx, &self.members),
             Err(error) => ctx.reject_frame_at(from, error.offset),
@@ -1120,7 +1127,7 @@ impl Node {
         // An echo of our clock proves that the peer received and accepted one of our exchanges.
         if exchange.echo_us > 0 {
             peer.has_accepted_us = true;
-            self.logs.start_pushing_to(now, from);
+            self.logs.push_queue.start_pushing_to(now, from);
         }
 
         // These fields determine whether the peer can own feeds. If they change, maintenance has to reassign owners.
@@ -1264,7 +1271,7 @@ impl Node {
 
             // A peer that caught up through repair or through other peers will not pull from us again.
             if writer == ctx.replica_id && seq == logs.vector.seq(writer) {
-                logs.set_catching_up(from, false);
+                logs.push_queue.set_catching_up(from, false);
             }
 
             if logs.vector.is_behind(writer, seq) {

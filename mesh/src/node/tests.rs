@@ -346,7 +346,7 @@ impl Net {
     /// Makes a node leave its next ops out of its pushes to a peer, so that a test can deliver them by hand.
     pub(super) fn pause_pushes(&mut self, from: usize, to: usize) {
         let peer = self.replica_id(to);
-        self.nodes[from].logs.set_catching_up(peer, true);
+        self.nodes[from].logs.push_queue.set_catching_up(peer, true);
     }
 
     /// Silently drops all traffic to and from a node. No node is notified until the test cuts the links.
