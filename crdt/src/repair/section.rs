@@ -26,13 +26,17 @@ pub struct Section {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IncompleteSection;
 
-impl Replica {
+impl Section {
     /// Builds a section from the workers whose IDs are greater than `after`, adding whole workers until it reaches
     /// about `bytes`.
     ///
     /// Also returns the value of `after` for the next section, or `None` if no workers remain.
     #[must_use]
-    pub fn section(&self, after: Option<&WorkerId>, bytes: usize) -> (Section, Option<WorkerId>) {
+    pub fn build(
+        replica: &Replica,
+        after: Option<&WorkerId>,
+        bytes: usize,
+    ) -> (Self, Option<WorkerId>) {
         // An unlimited budget ensures that the builder never stops in the middle of a worker.
         let sizes = ReplySizes {
             bucket_segments: 1,
@@ -40,9 +44,9 @@ impl Replica {
             bytes: usize::MAX,
         };
         let empty_request = DiffRequest::default();
-        let mut builder = ReplyBuilder::new(self, &empty_request, sizes, &|_| 0);
+        let mut builder = ReplyBuilder::new(replica, &empty_request, sizes, &|_| 0);
 
-        let mut workers = self.entries(after).peekable();
+        let mut workers = replica.entries(after).peekable();
         let mut resume_after = None;
         while let Some((id, worker)) = workers.next() {
             builder.add_record(id, &worker.record);
@@ -58,7 +62,7 @@ impl Replica {
             }
         }
 
-        let section = Section {
+        let section = Self {
             chunks: builder.chunks.into_iter().map(|(_, chunk)| chunk).collect(),
             reply: builder.reply,
         };
@@ -67,36 +71,36 @@ impl Replica {
 
     /// Builds a section without coverage, from the records that hold labels or a removal.
     #[must_use]
-    pub fn commands_section(&self) -> Section {
+    pub fn of_commands(replica: &Replica) -> Self {
         let mut reply = DiffReply::default();
-        for (id, worker) in self.entries(None) {
+        for (id, worker) in replica.entries(None) {
             if worker.record.commanded_at().is_some() {
                 reply.workers.push((id.clone(), worker.record.clone()));
             }
         }
 
-        Section {
+        Self {
             chunks: Vec::new(),
             reply,
         }
     }
 
-    /// Merges a saved section into the replica.
+    /// Merges the section into a replica.
     ///
     /// # Errors
     /// [`IncompleteSection`] if the section lacks block hashes that its coverage refers to.
-    pub fn merge_section(&mut self, section: &Section) -> Result<(), IncompleteSection> {
+    pub fn merge_into(&self, replica: &mut Replica) -> Result<(), IncompleteSection> {
         // Invalid chunks are skipped. If the coverage needs one of them, the merge fails.
         let mut pinned = Vec::new();
-        for chunk in &section.chunks {
-            if let Ok(Some(end)) = self.insert_chunk(chunk) {
+        for chunk in &self.chunks {
+            if let Ok(Some(end)) = replica.insert_chunk(chunk) {
                 pinned.push(end);
             }
         }
 
-        let result = merge_reply(self, &section.reply);
+        let result = merge_reply(replica, &self.reply);
         for end in pinned {
-            self.release(end);
+            replica.release(end);
         }
         result.map(drop).map_err(|_| IncompleteSection)
     }

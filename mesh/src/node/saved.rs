@@ -137,9 +137,11 @@ impl Node {
         }
 
         let logs = &self.logs;
-        let (section, resume_after) = logs
-            .replica
-            .section(save.last_worker.as_ref(), self.ctx.sizes.reply_bytes);
+        let (section, resume_after) = Section::build(
+            &logs.replica,
+            save.last_worker.as_ref(),
+            self.ctx.sizes.reply_bytes,
+        );
         let (vector_changes, vector_version) = logs
             .vector
             .replica_ids_since(save.vector_version, REPLICA_IDS_MAX);
@@ -160,7 +162,7 @@ impl Node {
     /// Encodes a single section with the operators' commands and no coverage, for [`Self::restore_commands`].
     #[must_use]
     pub fn save_commands(&self) -> Vec<u8> {
-        let section = self.logs.replica.commands_section();
+        let section = Section::of_commands(&self.logs.replica);
         self.saved_section(&section).encode()
     }
 
@@ -282,7 +284,7 @@ impl Node {
     /// Merges a section's state into the replica.
     fn merge_section(&mut self, section: &Section) -> Result<(), MalformedSection> {
         // Even a failed merge may have changed the replica, so notify the host before checking the result.
-        let result = self.logs.replica.merge_section(section);
+        let result = section.merge_into(&mut self.logs.replica);
         self.logs.emit_changes(&mut self.ctx);
         result.map_err(|_| MalformedSection)?;
 
