@@ -83,6 +83,7 @@
 //! - [`replica`] applies [ops](op) and emits [changes](change), from which the router builds its lookup index.
 //! - [`repair`] implements anti-entropy: it compares two replicas and transfers the difference.
 //! - [`codec`] defines the wire format.
+//! - [`time`] and [`subscriber`] have the few types that the mesh shares with the KV event subscriber and the engine model.
 
 pub mod change;
 pub mod codec;
@@ -100,7 +101,9 @@ pub mod op;
 pub mod repair;
 pub mod scope;
 mod state;
+pub mod subscriber;
 pub mod table;
+pub mod time;
 pub mod timestamp;
 
 pub use state::{chain, placed};

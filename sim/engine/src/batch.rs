@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use covey_crdt::lane::Tier;
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 
 use super::config::EngineConfig;
 use super::content::{BlockContent, BlockKey};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use covey_crdt::lane::Tier;
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 use proptest::prelude::*;
 
 use super::tests::check_conservation;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crdt::lane::Tier;
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::config::EngineConfig;

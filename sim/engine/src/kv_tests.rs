@@ -1,6 +1,6 @@
 //! Hazards of KV events: missing copies, batches at the wrong time, content that does not match the position.
 
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 
 use super::*;
 

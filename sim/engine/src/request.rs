@@ -12,7 +12,7 @@
 use std::ops::Range;
 
 use covey_crdt::lane::Tier;
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 
 use super::config::EngineConfig;
 use super::content::BlockKey;

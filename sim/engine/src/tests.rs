@@ -1,6 +1,6 @@
 //! Hazards of the engine model: wrong order of eviction, wrong number of hits, lost blocks, wrong times.
 
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 use proptest::prelude::*;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Hazards of the engines of plans: wrong times, rejected long prompts, and estimates that differ from the later
 //! course.
 
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 use proptest::prelude::*;
 
 use super::tests::check_conservation;

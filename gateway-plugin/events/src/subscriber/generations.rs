@@ -14,8 +14,8 @@
 use covey_crdt::id::ReplicaId;
 use covey_crdt::mutant;
 use covey_crdt::stored::{Generation, StoredKey};
-use covey_mesh::input::MonoTime;
-use covey_mesh::subscriber::Role;
+use covey_crdt::subscriber::Role;
+use covey_crdt::time::MonoTime;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::super::cache::{EngineCache, LaneChange};

@@ -17,8 +17,8 @@ use bytes::{Buf as _, BufMut as _};
 use covey_crdt::id::{BootId, Incarnation};
 use covey_crdt::limits::NAME_BYTES_MAX;
 use covey_crdt::stored::Generation;
-use covey_mesh::input::MonoTime;
-use covey_mesh::subscriber::Role;
+use covey_crdt::subscriber::Role;
+use covey_crdt::time::MonoTime;
 
 use super::super::Malformed;
 use super::super::cache::EngineCache;

@@ -6,9 +6,9 @@ pub use covey_crdt::change::FeedView;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{Incarnation, ModelName, ReplicaId, WorkerId};
 use covey_crdt::stored::StoredOp;
-use covey_mesh::input::MonoTime;
-pub use covey_mesh::subscriber::FeedHealth;
-use covey_mesh::subscriber::Role;
+pub use covey_crdt::subscriber::FeedHealth;
+use covey_crdt::subscriber::Role;
+use covey_crdt::time::MonoTime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::decode::decode;

@@ -38,8 +38,8 @@ use std::collections::VecDeque;
 use covey_crdt::id::Incarnation;
 use covey_crdt::mutant;
 use covey_crdt::stored::{Generation, StoredKey, StoredOp};
-use covey_mesh::input::MonoTime;
-use covey_mesh::subscriber::Role;
+use covey_crdt::subscriber::Role;
+use covey_crdt::time::MonoTime;
 
 use self::buffer::{Fingerprints, ReorderBuffer};
 use self::hand_off::HandOff;

@@ -13,8 +13,8 @@
 //! [vLLM](https://github.com/vllm-project/vllm/blob/v0.32.0/vllm/distributed/kv_events.py) and
 //! [SGLang](https://github.com/sgl-project/sglang/blob/v0.5.23/python/sglang/srt/disaggregation/kv_events.py).
 
-use covey_mesh::input::MonoTime;
-use covey_mesh::subscriber::Role;
+use covey_crdt::subscriber::Role;
+use covey_crdt::time::MonoTime;
 
 use super::{Batch, GenerationReason, Output, ReplayEnd, Subscriber, SubscriberEvent};
 

@@ -4,7 +4,7 @@
 //! however, no gap appears until it publishes another one. To catch such tail losses, the subscriber runs a periodic
 //! *check*: whenever the engine has been quiet for a while, the subscriber asks it to replay its latest batches.
 
-use covey_mesh::input::MonoTime;
+use covey_crdt::time::MonoTime;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{FeedHealth, Output, Subscriber, SubscriberState};

@@ -6,8 +6,8 @@ use std::fs::File;
 use std::io::read_to_string;
 
 use covey_crdt::lane::Tier;
+use covey_crdt::time::MonoTime;
 use covey_events::{Event, decode};
-use covey_mesh::input::MonoTime;
 use flate2::read::GzDecoder;
 use serde_json::Value;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use covey_crdt::hash::BlockHash;
 use covey_crdt::lane::{LaneKind, Tier};
+use covey_crdt::time::MonoTime;
 use covey_events::{Decoded, Event, ExtraKey, Medium, decode};
-use covey_mesh::input::MonoTime;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
