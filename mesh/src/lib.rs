@@ -21,8 +21,8 @@
 //! # How replicas converge
 //!
 //! 1. **Push** (`log/push.rs`). New ops go directly to every peer.
-//! 2. **Pull** (`log/pull.rs`). Peers periodically send each other their version vectors in *exchanges*, and request
-//!    any ops that they missed.
+//! 2. **Pull** (`log/pull.rs`). Peers periodically send each other their version vectors in *exchanges*
+//!    (`exchange/`), and request any ops that they missed.
 //! 3. **Repair** (`repair/`), also known as anti-entropy. When ops are not enough, a gateway compares its state with a
 //!    peer, the *donor*, and fetches the difference.
 //!
@@ -42,6 +42,7 @@
 pub mod class;
 mod clock;
 mod context;
+mod exchange;
 mod feeds;
 pub mod host;
 pub mod input;

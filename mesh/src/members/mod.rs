@@ -1,4 +1,4 @@
-//! The peer table: each peer's link state, what it last reported, and when to send it the next exchange.
+//! The peer table: each peer's link state, and what it last reported.
 //!
 //! An *exchange* is the periodic message that carries a gateway's identity, clock, phase and version vector. A peer is:
 //!
@@ -10,7 +10,7 @@
 
 mod bulk;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use covey_crdt::digest::Digest;
@@ -18,10 +18,7 @@ use covey_crdt::id::{GatewayName, ReplicaId, ZoneName};
 
 use self::bulk::BulkProgress;
 use crate::context::Context;
-use crate::limits::{
-    EXCHANGE_PEERS, EXCHANGE_PERIOD, GROUP_PEERS, HEARTBEAT_PERIOD, MESH_FULL_TTL, RETRY_TIMEOUT,
-    STUCK_AFTER,
-};
+use crate::limits::{GROUP_PEERS, MESH_FULL_TTL, RETRY_TIMEOUT};
 use crate::phase::Phase;
 use crate::reports::status::LinkQuality;
 use crate::time::{MonoTime, millis};
@@ -53,22 +50,11 @@ pub(crate) struct Peer {
     avoid_until: Option<MonoTime>,
     /// The peer's digest at the last mismatch that led to a completed repair session.
     pub(crate) merged_digest: Option<Digest>,
-    divergence: Option<Divergence>,
-    next_exchange_at: MonoTime,
     /// Whether the peer has accepted this gateway. Until it does, it ignores our requests.
     pub(crate) has_accepted_us: bool,
     /// When the last frame of any class arrived.
     pub(crate) heard_at: MonoTime,
-    pub(crate) sent: SentVersionVector,
     pub(crate) bulk: BulkProgress,
-}
-
-/// A difference between the local replica and a peer's.
-#[derive(Clone, Copy, Debug)]
-struct Divergence {
-    /// The local digest and the peer's digest.
-    digests: [Digest; 2],
-    unchanged_since: MonoTime,
 }
 
 /// What a peer reported in its latest exchange.
@@ -84,19 +70,6 @@ pub(crate) struct LastExchange {
     pub(crate) reads_events: bool,
     /// Whether the peer is shutting down.
     pub(crate) is_leaving: bool,
-}
-
-/// How much of the local version vector was sent on a link. Each cursor is the version of the last change sent.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SentVersionVector {
-    /// The cursor for gateway logs.
-    pub(crate) replica_ids: u64,
-    /// The cursor for all feeds.
-    pub(crate) all_feeds: u64,
-    /// The cursor for the feeds that this gateway subscribes to, which are sent more often.
-    pub(crate) subscribed_feeds: u64,
-    /// When the next update for all feeds is due.
-    pub(crate) all_feeds_due_at: MonoTime,
 }
 
 impl Peer {
@@ -117,20 +90,6 @@ impl Peer {
 
     pub(crate) fn phase(&self) -> Option<Phase> {
         self.last_exchange.map(|exchange| exchange.phase)
-    }
-
-    /// Records the local digest and the peer's digest while they differ, or `None` otherwise. Returns whether the same
-    /// pair has persisted for [`STUCK_AFTER`].
-    pub(crate) fn track_divergence(&mut self, digests: Option<[Digest; 2]>, now: MonoTime) -> bool {
-        if self.divergence.map(|divergence| divergence.digests) != digests {
-            self.divergence = digests.map(|digests| Divergence {
-                digests,
-                unchanged_since: now,
-            });
-        }
-
-        self.divergence
-            .is_some_and(|divergence| now.since(divergence.unchanged_since) >= STUCK_AFTER)
     }
 
     /// Returns how long to wait for a reply from this peer before retrying.
@@ -154,8 +113,6 @@ impl Peer {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Members {
     pub(crate) peers: BTreeMap<ReplicaId, Peer>,
-    /// The peers, ordered by when their next exchange is due. The node checks the first entry after every input.
-    exchange_schedule: BTreeSet<(MonoTime, ReplicaId)>,
     /// The cluster name of the last peer that refused this gateway. Cleared when a peer is accepted.
     pub(crate) refused_by_cluster: Option<String>,
     /// Whether any peer has been accepted under the current replica ID.
@@ -165,29 +122,14 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// Adds a newly linked peer, with its first exchange due immediately.
-    pub(crate) fn add(&mut self, replica_id: ReplicaId, now: MonoTime) {
+    /// Adds a newly linked peer.
+    pub(crate) fn add(&mut self, replica_id: ReplicaId) {
         debug_assert!(!self.peers.contains_key(&replica_id));
         self.peers.insert(replica_id, Peer::default());
-        self.schedule_exchange(replica_id, now);
     }
 
     pub(crate) fn remove(&mut self, replica_id: ReplicaId) {
-        if let Some(peer) = self.peers.remove(&replica_id) {
-            self.exchange_schedule
-                .remove(&(peer.next_exchange_at, replica_id));
-        }
-    }
-
-    /// Reschedules the next exchange with a peer.
-    pub(crate) fn schedule_exchange(&mut self, replica_id: ReplicaId, at: MonoTime) {
-        if let Some(peer) = self.peers.get_mut(&replica_id) {
-            self.exchange_schedule
-                .remove(&(peer.next_exchange_at, replica_id));
-            self.exchange_schedule.insert((at, replica_id));
-            peer.next_exchange_at = at;
-        }
-        debug_assert_eq!(self.exchange_schedule.len(), self.peers.len());
+        self.peers.remove(&replica_id);
     }
 
     /// Returns the mesh size in units of [`GROUP_PEERS`], at least 1. Traffic that grows quadratically with the mesh
@@ -295,66 +237,9 @@ impl Members {
             .is_some_and(|peer| peer.bulk.acknowledged < sent)
     }
 
-    /// Returns when the next exchange with any peer is due.
-    pub(crate) fn next_exchange_at(&self) -> Option<MonoTime> {
-        self.exchange_schedule.first().map(|(at, _)| *at)
-    }
-
     /// Returns whether this gateway was recently refused because the mesh is full.
     pub(crate) fn is_mesh_full(&self, now: MonoTime) -> bool {
         self.mesh_full_refusal
             .is_some_and(|(peer, at)| now.since(at) < MESH_FULL_TTL && !self.is_accepted(peer))
-    }
-
-    /// Returns the exchange period to use while the replica is changing. Larger meshes use a longer period, because
-    /// both the number and the size of exchanges grow with the mesh.
-    fn exchange_period(&self) -> Duration {
-        let factor = self.peers.len().div_ceil(EXCHANGE_PEERS) as u64;
-        let factor_max = millis(HEARTBEAT_PERIOD) / millis(EXCHANGE_PERIOD);
-        EXCHANGE_PERIOD * factor.clamp(1, factor_max) as u32
-    }
-
-    /// Schedules an immediate exchange with every peer that is still joining.
-    pub(crate) fn exchange_with_joining(&mut self, now: MonoTime) {
-        for peer in self.select(|peer| peer.phase() == Some(Phase::Joining)) {
-            self.schedule_exchange(peer, now);
-        }
-    }
-
-    /// Brings forward the exchanges that were waiting for an idle heartbeat, spreading them randomly over the next
-    /// period.
-    pub(crate) fn resume_exchanges(&mut self, ctx: &mut Context) {
-        let period = self.exchange_period();
-        for peer in self.select(|peer| peer.next_exchange_at > ctx.now + period) {
-            let delay = Duration::from_millis(1 + ctx.random() % millis(period));
-            self.schedule_exchange(peer, ctx.now + delay);
-        }
-    }
-
-    /// Returns the peers that are due for an exchange, and schedules their following exchange.
-    ///
-    /// A node whose state is not changing passes its next `heartbeat`, which is used instead of the regular period. A
-    /// peer that is waiting for bulk data keeps the regular period, so that it can tell a slow link from a stalled node.
-    pub(crate) fn take_due_exchanges(
-        &mut self,
-        ctx: &mut Context,
-        heartbeat: Option<MonoTime>,
-    ) -> Vec<ReplicaId> {
-        let mut due: Vec<_> = self
-            .exchange_schedule
-            .iter()
-            .take_while(|(at, _)| *at <= ctx.now)
-            .map(|(_, peer)| *peer)
-            .collect();
-        due.sort_unstable();
-
-        for peer in &due {
-            let next_at = match heartbeat {
-                Some(heartbeat) if !self.is_delivering_bulk(ctx, *peer) => heartbeat,
-                _ => ctx.jittered_deadline(self.exchange_period()),
-            };
-            self.schedule_exchange(*peer, next_at);
-        }
-        due
     }
 }

@@ -19,33 +19,26 @@
 mod pace;
 mod saved;
 
-use std::array::TryFromSliceError;
-use std::time::Duration;
-
 use bytes::Bytes;
 use covey_crdt::codec::decode_op;
-use covey_crdt::digest::Digest;
-use covey_crdt::id::{GatewayName, ReplicaId, WorkerId, ZoneName};
+use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::mutant;
 use covey_crdt::op::Op;
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::{MeshMs, WallMs};
-use serde_bytes::ByteBuf;
 
-use self::pace::{Advertised, Pace};
+use self::pace::Pace;
 use self::saved::SavedTimes;
 pub use self::saved::{MalformedSection, Restore, Save, convert_format_1};
 use crate::class::Class;
-use crate::clock::{MeshClock, Reading, Verdict};
+use crate::clock::{MeshClock, Verdict};
 use crate::context::Context;
+use crate::exchange::{Advertised, Exchanges, OwnState, on_cluster_refusal};
 use crate::feeds::{Feeds, can_hand_off};
 use crate::input::{Input, Link, Local, Member};
-use crate::limits::{
-    ALL_FEEDS_PERIOD, EXPIRY_PERIOD, FEEDS_PER_FRAME, MAINTENANCE_PERIOD, REPLICA_AHEAD_MAX,
-    REPLICA_IDS_PER_FRAME, Sizes,
-};
+use crate::limits::{EXPIRY_PERIOD, MAINTENANCE_PERIOD, REPLICA_AHEAD_MAX, Sizes};
 use crate::log::{Logs, answer_content_request};
-use crate::members::{LastExchange, Members, SentVersionVector};
+use crate::members::Members;
 use crate::mesh_event::{MeshEvent, RepairReason};
 pub use crate::node_config::NodeConfig;
 use crate::observe::components::Components;
@@ -62,27 +55,22 @@ use crate::reports::summary::{MeshView, Summary};
 use crate::soft_state::loads::Loads;
 use crate::subscriber::Role;
 use crate::time::{MonoTime, millis};
-use crate::version_vector::{VersionVector, decode_positions, encode_positions};
-use crate::wire::{
-    ContentReply, Exchange, FeedRow, FrameRejection, MeshFull, Message, Ops, OtherCluster, PullEnd,
-};
+use crate::version_vector::VersionVector;
+use crate::wire::{ContentReply, Exchange, FrameRejection, MeshFull, Message, Ops, PullEnd};
 use crate::workers::Workers;
 use crate::workers::idle_placements::{expire_idle, expires_in_step};
 use crate::workers::salvage::Salvage;
 use crate::workers::unlisted::Unlisted;
-
-/// How far two monotonic clocks can drift apart while a peer holds an echo.
-const ECHO_DRIFT: Duration = Duration::from_millis(1);
-/// How many characters of a foreign cluster's name are kept for display.
-const CLUSTER_NAME_CHARS_MAX: usize = 64;
 
 /// The protocol state of one mesh member.
 #[derive(Clone, Debug)]
 pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) ctx: Context,
-    /// Linked peers and their exchange schedule.
+    /// Linked peers, and what each last reported.
     pub(crate) members: Members,
+    /// When to send each peer an exchange, and what it has been sent.
+    exchanges: Exchanges,
     /// Mesh time, from which timestamps are taken.
     pub(crate) clock: MeshClock,
     /// The replica, its version vector and the op logs.
@@ -126,6 +114,7 @@ impl Node {
         let mut node = Self {
             ctx: Context::new(replica_id, seed, now, wall),
             members: Members::default(),
+            exchanges: Exchanges::default(),
             clock: MeshClock::new(now, wall),
             logs: Logs::default(),
             repair: Repair::new(now, config.expect_peers),
@@ -211,15 +200,10 @@ impl Node {
     fn update_pace(&mut self, ran_maintenance: bool) {
         let now = self.ctx.now;
 
-        let state = Advertised {
-            phase: self.last_phase,
-            digest: self.logs.replica.digest(),
-            vector_hash: self.logs.vector.hash(),
-            reads_events: self.feeds.can_read_any(),
-        };
+        let state = self.advertised(self.last_phase);
         let quiet_period_ended = self.pace.record_state(now, state);
         if quiet_period_ended {
-            self.members.resume_exchanges(&mut self.ctx);
+            self.exchanges.resume(&mut self.ctx);
         }
 
         let has_unfinished_work = self.observer.has_changes
@@ -235,6 +219,15 @@ impl Node {
         let deadline = self.pace.next_maintenance(now, self.repair.is_running());
         if ran_maintenance || deadline < self.next_maintenance_at {
             self.next_maintenance_at = deadline;
+        }
+    }
+
+    fn advertised(&self, phase: Phase) -> Advertised {
+        Advertised {
+            phase,
+            digest: self.logs.replica.digest(),
+            vector_hash: self.logs.vector.hash(),
+            reads_events: self.feeds.can_read_any(),
         }
     }
 
@@ -275,7 +268,7 @@ impl Node {
 
         let deadlines = [
             self.logs.push_queue.next_push_at(),
-            self.members.next_exchange_at(),
+            self.exchanges.next_at(),
             Some(self.next_maintenance_at),
         ];
         deadlines.into_iter().flatten().min()
@@ -460,7 +453,7 @@ impl Node {
         match event {
             Link::Up(_) => self.on_link_up(replica_id),
             Link::Down(_) => self.on_link_down(replica_id),
-            Link::Probe(_) => self.members.schedule_exchange(replica_id, self.ctx.now),
+            Link::Probe(_) => self.exchanges.schedule(replica_id, self.ctx.now),
             Link::Blocked(_) | Link::Writable(_) => {
                 if let Some(peer) = self.members.peers.get_mut(&replica_id) {
                     peer.is_blocked = matches!(event, Link::Blocked(_));
@@ -487,7 +480,8 @@ impl Node {
             }
         }
 
-        self.members.add(replica_id, self.ctx.now);
+        self.members.add(replica_id);
+        self.exchanges.add_peer(replica_id, self.ctx.now);
     }
 
     /// Closes a link that exceeds the peer limit.
@@ -525,6 +519,7 @@ impl Node {
         self.feeds
             .on_link_down(&mut self.ctx, &mut self.logs, replica_id);
         self.logs.forget_peer(replica_id);
+        self.exchanges.forget_peer(replica_id);
         self.members.remove(replica_id);
         self.ctx.bulk_sent.remove(&replica_id);
     }
@@ -625,6 +620,27 @@ impl Node {
         logs.resolve_missing_content(ctx, members);
     }
 
+    fn send_due_exchanges(&mut self) {
+        let heartbeat = self.pace.heartbeat(self.ctx.now);
+        let due = self
+            .exchanges
+            .take_due(&mut self.ctx, &self.members, heartbeat);
+        for peer in due {
+            self.send_exchange(peer);
+        }
+    }
+
+    fn send_exchange(&mut self, to: ReplicaId) {
+        let own = OwnState {
+            config: &self.config,
+            clock: &self.clock,
+            vector: &self.logs.vector,
+            advertised: self.advertised(self.repair.phase()),
+            is_leaving: self.workers.has_left,
+        };
+        self.exchanges.send(&mut self.ctx, &self.members, &own, to);
+    }
+
     /// Sends peers this gateway's summary if the regular one is due or something notable changed.
     fn send_summary_if_due(&mut self) {
         let now = self.ctx.now;
@@ -686,7 +702,7 @@ impl Node {
         // A node that has just joined can act as a donor. Tell the joining peers right away, because donors are scarce
         // while a large mesh starts up.
         if self.last_phase == Phase::Joining {
-            self.members.exchange_with_joining(self.ctx.now);
+            self.exchanges.schedule_joining(self.ctx.now, &self.members);
         }
 
         self.last_phase = phase;
@@ -869,7 +885,9 @@ impl Node {
                     self.config.zone.as_ref(),
                 );
             }
-            Ok(Message::OtherCluster(refusal)) => self.on_cluster_refusal(from, &refusal),
+            Ok(Message::OtherCluster(refusal)) => {
+                on_cluster_refusal(&mut self.ctx, &mut self.members, from, &refusal);
+            }
             Ok(Message::MeshFull(_)) => {
                 self.members.mesh_full_refusal = Some((from, self.ctx.now));
                 self.pace.record_activity(self.ctx.now);
@@ -886,6 +904,45 @@ impl Node {
             }
             Err(FrameRejection::Malformed { offset }) => self.ctx.reject_frame_at(from, offset),
         }
+    }
+
+    /// Takes an exchange through its three steps, and passes their results on to the other components.
+    fn on_exchange(&mut self, from: ReplicaId, exchange: &Exchange) {
+        let Self {
+            ctx,
+            members,
+            exchanges,
+            ..
+        } = self;
+        let Some(received) = exchanges.accept(ctx, members, &self.config, from, exchange) else {
+            return;
+        };
+        self.observer.has_changes |= received.is_first;
+
+        let usable = self.saved.and_then(|saved| saved.usable_times(&self.logs));
+        let verdict =
+            exchanges.compare_clocks(ctx.now, members, &mut self.clock, usable, &received);
+        if let Some(Verdict::Steps {
+            step_ms,
+            wrong_after,
+        }) = verdict
+        {
+            self.on_time_step(step_ms, wrong_after);
+        }
+        if self.ctx.is_halted {
+            return;
+        }
+
+        if received.changes_eligibility {
+            self.pace.record_activity(self.ctx.now);
+        }
+        self.exchanges.compare_replicas(
+            &mut self.ctx,
+            &mut self.members,
+            &mut self.logs,
+            &mut self.repair,
+            &received,
+        );
     }
 
     /// Dispatches a message from an accepted peer. An invalid message closes the link.
@@ -933,7 +990,10 @@ impl Node {
             Message::RepairDeferred(deferral) => {
                 repair.on_deferred(ctx, logs, members, from, &deferral);
             }
-            Message::RepairEnd(end) => repair.on_end(logs, members, from, &end),
+            Message::RepairEnd(end) => {
+                repair.on_end(logs, from, &end);
+                self.exchanges.resend_feeds(from);
+            }
 
             Message::TransferRequest(request) => self.feeds.on_request(ctx, logs, from, &request),
             Message::TransferChunk(chunk) => self.feeds.on_chunk(ctx, logs, from, &chunk),
@@ -996,404 +1056,6 @@ impl Node {
             Err(error) => ctx.reject_frame_at(from, error.offset),
         }
     }
-}
-
-/// Sending and receiving exchanges.
-///
-/// A gateway sends each peer an exchange about four times a second while its state is changing, and once per heartbeat
-/// otherwise. Exchanges reveal missed ops, different times, and replicas that differ despite equal version vectors. Each
-/// feed position comes with a digest, which also reveals conflicting states at the same position.
-impl Node {
-    fn send_due_exchanges(&mut self) {
-        let heartbeat = self.pace.heartbeat(self.ctx.now);
-        for peer in self.members.take_due_exchanges(&mut self.ctx, heartbeat) {
-            self.send_exchange(peer);
-        }
-    }
-
-    /// Sends a peer an exchange with the version vector entries that changed since the previous one.
-    fn send_exchange(&mut self, to: ReplicaId) {
-        let now = self.ctx.now;
-        let vector = &self.logs.vector;
-        let size_factor = self.members.size_factor();
-        let Some(peer) = self.members.peers.get_mut(&to) else {
-            return;
-        };
-        let last_received = peer.last_exchange;
-        let bulk_received = peer.bulk.received;
-
-        let (positions, positions_version) =
-            vector.replica_ids_since(peer.sent.replica_ids, REPLICA_IDS_PER_FRAME);
-        peer.sent.replica_ids = positions_version;
-        let (feeds, feeds_version) = next_feed_rows(vector, &mut peer.sent, to, now, size_factor);
-
-        // If the changes did not fit in one frame, send the rest right away.
-        if positions_version < vector.version() || feeds_version < vector.version() {
-            self.members.schedule_exchange(to, now);
-        }
-
-        // Only a clean replica advertises its digest, because only then should equal vectors mean equal digests (R14).
-        let mut phase = self.repair.phase();
-        if mutant::is_active("advertises-while-dirty") && phase == Phase::Dirty {
-            phase = Phase::Clean;
-        }
-        let digest = if phase == Phase::Clean {
-            ByteBuf::from(self.logs.replica.digest().0.to_be_bytes())
-        } else {
-            ByteBuf::new()
-        };
-
-        let exchange = Exchange {
-            name: self.config.name.to_string(),
-            cluster: self.config.cluster.clone(),
-            block_bytes: self.config.block_bytes,
-            clock: self.clock.report(now, self.ctx.wall, to),
-            // Each side echoes the other's clock to measure the round trip. Zero is reserved for "nothing to echo".
-            mono_us: now.us.max(1),
-            echo_us: last_received.map_or(0, |last| last.mono_us),
-            held_us: last_received.map_or(0, |last| now.us.saturating_sub(last.received_at.us)),
-            phase: phase as u8,
-            digest,
-            vector: vector.hash(),
-            watermark: vector.watermark().into(),
-            replica_ids: ByteBuf::from(encode_positions(positions)),
-            feeds,
-            bulk_sent: self.ctx.bulk_sent.get(&to).copied().unwrap_or(0),
-            bulk_received,
-            reads_events: self.feeds.can_read_any(),
-            is_leaving: self.workers.has_left,
-            zone: self.config.zone.as_ref().map(ZoneName::to_string),
-        };
-        self.ctx
-            .send(to, Class::Control, &Message::Exchange(Box::new(exchange)));
-    }
-
-    /// Validates an exchange, and compares the peer's clock, version vector and digest with ours. The first exchange on
-    /// a link also serves as the handshake.
-    fn on_exchange(&mut self, from: ReplicaId, exchange: &Exchange) {
-        let (Ok(name), Ok(zone), Some(phase), Some(positions), Ok(digest)) = (
-            GatewayName::new(&exchange.name),
-            exchange.zone.as_deref().map(ZoneName::new).transpose(),
-            Phase::ALL.get(usize::from(exchange.phase)).copied(),
-            decode_positions(&exchange.replica_ids),
-            decode_digest(&exchange.digest),
-        ) else {
-            return self.ctx.reject_frame(from);
-        };
-        if exchange.cluster != self.config.cluster {
-            return self.refuse_other_cluster(from, name, &exchange.cluster);
-        }
-
-        // A correct peer is always above its own watermark. Adopting a bogus watermark could force every gateway in the
-        // mesh to take a new replica ID.
-        let watermark = ReplicaId::from(exchange.watermark);
-        if watermark >= from || !exchange.clock.is_valid() {
-            return self.ctx.reject_frame(from);
-        }
-
-        if !self.accept_peer(from, name, zone, exchange.block_bytes) {
-            return;
-        }
-        self.record_peer_clock(from, exchange);
-        if self.ctx.is_halted {
-            return;
-        }
-
-        self.record_peer_state(from, exchange, phase, digest);
-        if self.members.is_delivering_bulk(&self.ctx, from) {
-            self.repair.donor.extend_permit(self.ctx.now, from);
-        }
-
-        self.logs.raise_watermark(&mut self.ctx, watermark);
-        if !self.compare_vectors(from, &positions, &exchange.feeds) {
-            return self.ctx.reject_frame(from);
-        }
-        self.compare_digests(from);
-    }
-
-    /// Stores what a peer reported in an exchange, and starts pushing to the peer once it has accepted us.
-    fn record_peer_state(
-        &mut self,
-        from: ReplicaId,
-        exchange: &Exchange,
-        phase: Phase,
-        digest: Option<Digest>,
-    ) {
-        let now = self.ctx.now;
-        let Some(peer) = self.members.peers.get_mut(&from) else {
-            return;
-        };
-
-        // An echo of our clock proves that the peer received and accepted one of our exchanges.
-        if exchange.echo_us > 0 {
-            peer.has_accepted_us = true;
-            self.logs.push_queue.start_pushing_to(now, from);
-        }
-
-        // These fields determine whether the peer can own feeds. If they change, maintenance has to reassign owners.
-        let is_eligibility_unchanged = peer.last_exchange.is_some_and(|previous| {
-            previous.phase == phase
-                && previous.reads_events == exchange.reads_events
-                && previous.is_leaving == exchange.is_leaving
-        });
-        if !is_eligibility_unchanged {
-            self.pace.record_activity(now);
-        }
-
-        peer.bulk.on_exchange(now, exchange);
-        peer.last_exchange = Some(LastExchange {
-            received_at: now,
-            mono_us: exchange.mono_us,
-            phase,
-            digest,
-            vector_hash: exchange.vector,
-            reads_events: exchange.reads_events,
-            is_leaving: exchange.is_leaving,
-        });
-    }
-
-    /// Tells a peer that it belongs to a different cluster, and closes the link.
-    fn refuse_other_cluster(&mut self, peer: ReplicaId, name: GatewayName, raw_cluster: &str) {
-        let peer_cluster = sanitize_cluster_name(raw_cluster);
-
-        // The peer is refusing us at the same time, but its message may not arrive before the link closes. If we have
-        // found no other peer, record that refusal now.
-        if self.config.expect_peers && !self.members.has_accepted_any_peer {
-            self.members.refused_by_cluster = Some(peer_cluster.clone());
-        }
-        self.ctx.record_event(MeshEvent::OtherCluster {
-            peer,
-            name,
-            peer_cluster,
-        });
-
-        let refusal = Message::OtherCluster(OtherCluster {
-            cluster: self.config.cluster.clone(),
-        });
-        self.ctx.send(peer, Class::Control, &refusal);
-        self.ctx.output(Output::Close { peer });
-    }
-
-    /// Handles being refused by a peer from a different cluster.
-    fn on_cluster_refusal(&mut self, peer: ReplicaId, refusal: &OtherCluster) {
-        let peer_cluster = sanitize_cluster_name(&refusal.cluster);
-        self.members.refused_by_cluster = Some(peer_cluster.clone());
-        self.ctx
-            .record_event(MeshEvent::RefusedBy { peer, peer_cluster });
-        self.ctx.output(Output::Close { peer });
-    }
-
-    /// Accepts a peer into the mesh, if it is not accepted already. Returns `false` if the peer is not linked.
-    fn accept_peer(
-        &mut self,
-        from: ReplicaId,
-        name: GatewayName,
-        zone: Option<ZoneName>,
-        block_bytes: u32,
-    ) -> bool {
-        let Some(peer) = self.members.peers.get_mut(&from) else {
-            return false;
-        };
-        if peer.is_accepted() {
-            return true;
-        }
-
-        // Setting the name marks the peer as accepted. Reply immediately, so that the peer knows it can start pushing.
-        peer.name = Some(name.clone());
-        peer.is_remote = zone.is_some() && self.config.zone.is_some() && zone != self.config.zone;
-        peer.zone = zone;
-        self.members.schedule_exchange(from, self.ctx.now);
-        self.members.has_accepted_any_peer = true;
-        self.members.refused_by_cluster = None;
-        self.observer.has_changes = true;
-
-        // Report misconfigurations that do not prevent replication.
-        if name == self.config.name {
-            self.ctx.record_event(MeshEvent::SameName {
-                peer: from,
-                name: name.clone(),
-            });
-        }
-        if block_bytes != self.config.block_bytes {
-            self.ctx.record_event(MeshEvent::OtherBlockSize {
-                peer: from,
-                name,
-                peer_block_bytes: block_bytes,
-            });
-        }
-        true
-    }
-
-    /// Records the round-trip time and the peer's time from an exchange.
-    fn record_peer_clock(&mut self, from: ReplicaId, exchange: &Exchange) {
-        let now = self.ctx.now;
-        let Some(rtt) = round_trip(now, exchange) else {
-            return;
-        };
-        if let Some(peer) = self.members.peers.get_mut(&from) {
-            peer.rtt = Some(rtt);
-        }
-
-        let reading = Reading {
-            report: exchange.clock,
-            received_at: now,
-            rtt,
-        };
-        let usable = self.saved.and_then(|saved| saved.usable_times(&self.logs));
-        match self.clock.record(from, reading, usable) {
-            Verdict::Agrees => {}
-            Verdict::Prevails => self.members.schedule_exchange(from, now),
-            Verdict::Steps {
-                step_ms,
-                wrong_after,
-            } => self.on_time_step(step_ms, wrong_after),
-        }
-    }
-
-    /// Compares a peer's version vector entries with ours. Wherever the peer is ahead, its position is recorded as a
-    /// *claim*, so that the missing ops can be pulled from it.
-    ///
-    /// Returns `false` if a feed entry is invalid.
-    fn compare_vectors(
-        &mut self,
-        from: ReplicaId,
-        positions: &[(ReplicaId, u64)],
-        feeds: &[FeedRow],
-    ) -> bool {
-        let Self { ctx, logs, .. } = self;
-
-        for &(writer, seq) in positions {
-            // If the peer has more of our ops than we remember writing, this process was restored from a snapshot (R3).
-            if writer == ctx.replica_id && seq > logs.vector.seq(writer) {
-                ctx.request_replica_id(NewReplicaId::Restored, 0);
-                return true;
-            }
-
-            // A peer that caught up through repair or through other peers will not pull from us again.
-            if writer == ctx.replica_id && seq == logs.vector.seq(writer) {
-                logs.push_queue.set_catching_up(from, false);
-            }
-
-            if logs.vector.is_behind(writer, seq) {
-                logs.gateways.record_claim(ctx.now, from, &writer, seq);
-            } else {
-                logs.gateways.forget_claim(from, &writer);
-            }
-        }
-
-        for row in feeds {
-            let Some((worker, Some(key))) = row.parse() else {
-                return false;
-            };
-            logs.on_feed_position(ctx, from, &worker, key, row.digest);
-        }
-        true
-    }
-
-    /// Starts a repair session if a peer's replica differs from ours in a way that pulling ops will not fix.
-    fn compare_digests(&mut self, from: ReplicaId) {
-        let Some(peer) = self.members.peers.get_mut(&from) else {
-            return;
-        };
-        let Some(their_exchange) = peer.last_exchange else {
-            return;
-        };
-
-        let our_digest = self.logs.replica.digest();
-        let both_clean =
-            self.repair.phase() == Phase::Clean && their_exchange.phase == Phase::Clean;
-        let has_diverged = both_clean && their_exchange.digest != Some(our_digest);
-
-        // Clean replicas with equal version vectors must have equal digests (I1). A mismatch means that an op was lost
-        // when its writer failed, or that there is a bug.
-        let is_mismatch = has_diverged && their_exchange.vector_hash == self.logs.vector.hash();
-        if is_mismatch {
-            self.ctx
-                .record_event(MeshEvent::DigestMismatch { peer: from });
-        }
-
-        // A lost op can also keep the vectors apart forever. For example, an engine restart removes the feed's entry,
-        // and a removal cannot be pulled. To guarantee convergence (I10), also repair any difference that stops
-        // changing.
-        let digests = match their_exchange.digest {
-            Some(their_digest) if has_diverged => Some([our_digest, their_digest]),
-            _ => None,
-        };
-        let is_stuck = peer.track_divergence(digests, self.ctx.now);
-
-        let is_waiting =
-            || self.waits_for_clock() || self.logs.is_catching_up(&self.ctx, &self.members);
-        if is_mismatch || (is_stuck && !is_waiting()) {
-            self.repair
-                .on_mismatch(&mut self.ctx, &self.logs, &self.members, from);
-        }
-    }
-}
-
-/// Selects the feed positions for the next exchange with `peer`, and advances the cursors in `sent`. Also returns the
-/// vector version that the rows bring the peer up to.
-///
-/// Most exchanges only cover the feeds that this gateway subscribes to, since the other feeds are announced by their
-/// subscribers. All feeds are covered once every `size_factor` periods. With 2,000 busy feeds and 64 gateways, this
-/// reduces exchange traffic about 30-fold.
-fn next_feed_rows(
-    vector: &VersionVector,
-    sent: &mut SentVersionVector,
-    peer: ReplicaId,
-    now: MonoTime,
-    size_factor: u32,
-) -> (Vec<FeedRow>, u64) {
-    if now < sent.all_feeds_due_at {
-        let (rows, version) = vector.subscribed_feeds_since(sent.subscribed_feeds, FEEDS_PER_FRAME);
-        sent.subscribed_feeds = version;
-        return (rows, version);
-    }
-
-    let (rows, version) = vector.feeds_since(sent.all_feeds, FEEDS_PER_FRAME);
-    sent.all_feeds = version;
-
-    let is_round_complete = version == vector.version();
-    if is_round_complete {
-        // Stagger the first interval by peer, so that later rounds do not all come due together.
-        let is_first_round = sent.all_feeds_due_at == MonoTime::default();
-        let periods = if is_first_round {
-            1 + (peer.0 as u64 % u64::from(size_factor)) as u32
-        } else {
-            size_factor
-        };
-        sent.all_feeds_due_at = now + periods * ALL_FEEDS_PERIOD;
-        sent.subscribed_feeds = version;
-    }
-    (rows, version)
-}
-
-/// Computes the round-trip time from the timestamp that an exchange echoes, excluding the time that the peer held it.
-/// Returns `None` if there is no plausible echo.
-fn round_trip(now: MonoTime, exchange: &Exchange) -> Option<Duration> {
-    if exchange.echo_us == 0 {
-        return None;
-    }
-
-    let since_sent = Duration::from_micros(now.us.checked_sub(exchange.echo_us)?);
-    let held = Duration::from_micros(exchange.held_us);
-    let is_plausible = held <= since_sent + ECHO_DRIFT;
-    is_plausible.then(|| since_sent.saturating_sub(held))
-}
-
-/// Makes a peer's cluster name safe to display, by removing control characters and truncating it.
-fn sanitize_cluster_name(name: &str) -> String {
-    name.chars()
-        .filter(|c| !c.is_control())
-        .take(CLUSTER_NAME_CHARS_MAX)
-        .collect()
-}
-
-/// Decodes the optional digest in an exchange, which must be either empty or 16 bytes long.
-fn decode_digest(bytes: &[u8]) -> Result<Option<Digest>, TryFromSliceError> {
-    if bytes.is_empty() {
-        return Ok(None);
-    }
-    Ok(Some(Digest(u128::from_be_bytes(bytes.try_into()?))))
 }
 
 #[cfg(test)]

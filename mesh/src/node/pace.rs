@@ -6,21 +6,11 @@
 
 use std::time::Duration;
 
-use covey_crdt::digest::Digest;
-
 use crate::context::Context;
+use crate::exchange::Advertised;
 use crate::limits::{HEARTBEAT_PERIOD, MAINTENANCE_PERIOD, STUCK_AFTER};
 use crate::phase::Phase;
 use crate::time::{MonoTime, millis};
-
-/// The state that a node advertises in exchanges, and whose changes peers must learn about promptly.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Advertised {
-    pub(crate) phase: Phase,
-    pub(crate) digest: Digest,
-    pub(crate) vector_hash: u64,
-    pub(crate) reads_events: bool,
-}
 
 /// Tracks a node's recent activity.
 #[derive(Clone, Debug, Default)]

@@ -24,7 +24,7 @@ use crate::limits::{
     PERMIT_IDLE_TIMEOUT, PERMIT_RETRY_DELAY, REPLICA_IDS_MAX, REPLIES_PER_REQUEST,
 };
 use crate::log::Logs;
-use crate::members::{Members, Peer, SentVersionVector};
+use crate::members::{Members, Peer};
 use crate::phase::Phase;
 use crate::time::{MonoTime, millis};
 use crate::version_vector::encode_positions;
@@ -121,24 +121,9 @@ impl Donor {
 
 impl Repair {
     /// Releases a receiver's permit at the end of its session.
-    pub(crate) fn on_end(
-        &mut self,
-        logs: &mut Logs,
-        members: &mut Members,
-        from: ReplicaId,
-        end: &RepairEnd,
-    ) {
+    pub(crate) fn on_end(&mut self, logs: &mut Logs, from: ReplicaId, end: &RepairEnd) {
         self.donor.release_permit(from, end.session);
         logs.content.forget_sent(from);
-
-        // Announce all KV event feed positions again. The receiver ignored those of workers that it considered removed,
-        // and the session may have brought such workers back.
-        if let Some(peer) = members.peers.get_mut(&from) {
-            peer.sent = SentVersionVector {
-                replica_ids: peer.sent.replica_ids,
-                ..SentVersionVector::default()
-            };
-        }
     }
 
     /// Serves a repair request, or tells the receiver that it cannot be served now.
