@@ -150,7 +150,7 @@ impl Subscriber {
         })
     }
 
-    /// Requests another gateway's state, unless a request is already outstanding. See [`HandOff::why`] for `reason`.
+    /// Requests another gateway's state, unless a request is already outstanding. See [`HandOff::reason`].
     pub(super) fn request_hand_off(&mut self, now: MonoTime, reason: Option<GenerationReason>) {
         if self.hand_off.is_none() {
             self.hand_off = Some(HandOff {
@@ -227,7 +227,7 @@ impl Subscriber {
 
         // Trust the state for now. If it belongs to an earlier engine process, its fingerprints will conflict with the
         // buffered batches, which arrived over the current connection, or with the next periodic replay.
-        self.is_verified = self.is_connected;
+        self.is_verified = self.connection.is_up();
 
         self.counters.hand_offs += 1;
         self.report(SubscriberEvent::HandedOff {
@@ -236,9 +236,10 @@ impl Subscriber {
 
         if moves_backwards {
             // The batches that this subscriber had already consumed must be replayed.
-            self.expedite_check(now);
+            self.check.expedite(now);
         } else {
-            self.postpone_check(now);
+            self.check
+                .postpone(now, &self.config, self.counters.replays);
         }
         self.apply_buffered(now);
     }

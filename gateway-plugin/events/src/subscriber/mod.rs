@@ -26,11 +26,12 @@
 //! (I7).
 
 mod buffer;
+mod check_timer;
+mod connection;
 mod generations;
 mod hand_off;
 mod interface;
 mod replay;
-mod timing;
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -42,6 +43,9 @@ use covey_crdt::subscriber::Role;
 use covey_crdt::time::MonoTime;
 
 use self::buffer::{Fingerprints, ReorderBuffer};
+use self::check_timer::CheckTimer;
+use self::connection::{Connection, NEVER};
+use self::generations::{generation_id, overtakes};
 use self::hand_off::HandOff;
 pub use self::interface::{
     Batch, Counters, FeedHealth, FeedView, GenerationReason, Input, Output, ReplayEnd,
@@ -49,6 +53,9 @@ pub use self::interface::{
 };
 use self::replay::Replay;
 use super::cache::{EngineCache, LaneChange, split_into_ops};
+
+/// The minimum time between two attempts by a publisher to override another gateway's generation.
+const OVERRIDE_COOLDOWN_MS: u64 = 5_000;
 
 /// How a group of published ops relates to the feed's earlier ops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,16 +108,9 @@ pub struct Subscriber {
     role: Role,
     /// When this subscriber last overrode another gateway's generation.
     last_override_at: Option<MonoTime>,
-    is_connected: bool,
-    disconnected_at: Option<MonoTime>,
-    /// When the engine last showed a sign of life.
-    last_seen_at: MonoTime,
+    connection: Connection,
     /// When to request the next periodic replay, which checks for lost batches.
-    check_at: MonoTime,
-    /// Whether new batches must not delay the next check.
-    is_check_urgent: bool,
-    /// The latest live batch's creation time in Unix seconds, and its local arrival time.
-    last_batch_times: Option<(f64, MonoTime)>,
+    check: CheckTimer,
     state: SubscriberState,
     counters: Counters,
     outputs: VecDeque<Output>,
@@ -143,12 +143,8 @@ impl Subscriber {
             feed: None,
             role: Role::Off,
             last_override_at: None,
-            is_connected: false,
-            disconnected_at: None,
-            last_seen_at: MonoTime::default(),
-            check_at: MonoTime::default(),
-            is_check_urgent: false,
-            last_batch_times: None,
+            connection: Connection::default(),
+            check: CheckTimer::default(),
             state: SubscriberState {
                 health: FeedHealth::Stale,
                 since: MonoTime::default(),
@@ -196,6 +192,23 @@ impl Subscriber {
         self.outputs.pop_front()
     }
 
+    /// Returns when the caller must next send [`Input::Elapsed`], or `None` if no timer is
+    /// running.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<MonoTime> {
+        let replay = self.replay.as_ref().map(|replay| replay.deadline);
+        let hand_off = self.hand_off.map(|hand_off| hand_off.next_deadline());
+
+        let stale_at = self.connection.stale_at(self.supports_replay());
+        let can_become_stale = self.state.health != FeedHealth::Stale && stale_at != NEVER;
+        let staleness = can_become_stale.then_some(stale_at);
+
+        [replay, hand_off, self.next_check(), staleness]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
     /// Returns the counters.
     #[must_use]
     pub const fn counters(&self) -> &Counters {
@@ -212,6 +225,21 @@ impl Subscriber {
     #[must_use]
     pub const fn state(&self) -> SubscriberState {
         self.state
+    }
+
+    /// Returns the milliseconds since the engine last showed a sign of life.
+    #[must_use]
+    pub const fn silence_ms(&self, now: MonoTime) -> u64 {
+        self.connection.silence_ms(now)
+    }
+
+    /// Returns the milliseconds between the latest live batch's creation and its arrival. `wall_ms` is the gateway's
+    /// current Unix time.
+    ///
+    /// Returns `None` if no batch has arrived, or if clock skew makes the result implausible.
+    #[must_use]
+    pub fn lag_ms(&self, now: MonoTime, wall_ms: u64) -> Option<u64> {
+        self.connection.lag_ms(now, wall_ms)
     }
 
     /// Returns the state's incarnation, generation and position, or `None` if there is no state yet.
@@ -237,16 +265,13 @@ impl Subscriber {
     /// Handles a new connection. The engine may have restarted in the meantime, so an existing state must be verified
     /// by a replay before it is used again.
     fn on_connected(&mut self, now: MonoTime) {
-        let is_reconnect = self.disconnected_at.is_some();
+        let is_reconnect = self.connection.on_connected(now);
         if is_reconnect {
             self.counters.reconnects += 1;
             // If the engine did restart, the probe finds its new boot ID.
             self.outputs.push_back(Output::Probe);
         }
 
-        self.is_connected = true;
-        self.disconnected_at = None;
-        self.last_seen_at = now;
         self.is_replay_suspended = false;
         self.is_verified = false;
         self.has_live_batch = false;
@@ -261,9 +286,8 @@ impl Subscriber {
     }
 
     fn on_disconnected(&mut self, now: MonoTime) {
-        self.is_connected = false;
+        self.connection.on_disconnected(now);
         self.is_verified = false;
-        self.disconnected_at.get_or_insert(now);
         self.replay = None;
 
         // The next connection may reach a different process, whose batches must not mix with the buffered ones. If the
@@ -274,13 +298,13 @@ impl Subscriber {
     /// Handles a batch from the live subscription. The batch is buffered while the state is missing, unverified or
     /// about to be replaced by a hand-off.
     fn on_message(&mut self, now: MonoTime, batch: Batch) {
-        if !self.is_connected {
+        if !self.connection.is_up() {
             return;
         }
 
-        self.last_seen_at = now;
-        self.last_batch_times = Some((batch.ts, now));
-        self.postpone_check(now);
+        self.connection.on_batch(now, batch.ts);
+        self.check
+            .postpone(now, &self.config, self.counters.replays);
 
         if !self.has_state || !self.is_verified || self.hand_off.is_some() {
             self.buffer_batch(now, batch);
@@ -313,7 +337,7 @@ impl Subscriber {
                 // Duplicates are normal, because a replay can overlap with the subscription.
                 Some(applied) if applied == batch.fingerprint => {}
                 // The batch is too old to compare. A replay will show whether the engine restarted.
-                None if self.supports_replay() => self.expedite_check(now),
+                None if self.supports_replay() => self.check.expedite(now),
                 Some(_) | None => self.on_engine_restart(now, Some(batch)),
             },
         }
@@ -460,8 +484,7 @@ impl Subscriber {
         self.has_live_batch = false;
 
         // Reconnect, because batches from the old process may still be queued in the current connection.
-        self.is_connected = false;
-        self.disconnected_at = Some(now);
+        self.connection.abandon(now);
         self.outputs.push_back(Output::Reconnect);
     }
 
@@ -478,6 +501,185 @@ impl Subscriber {
         self.replay = None;
         self.is_replay_suspended = false;
         self.hand_off = None;
+    }
+}
+
+/// Starting generations of the feed.
+impl Subscriber {
+    /// Returns the replicated feed's generation and position, unless the feed belongs to a different incarnation.
+    fn current_feed(&self) -> Option<&StoredKey> {
+        let key = self.feed.as_ref().map(|feed| &feed.key);
+        key.filter(|key| Some(&key.incarnation) == self.incarnation.as_ref())
+    }
+
+    fn feed_position(&self) -> Option<u64> {
+        self.current_feed().map(|key| key.position)
+    }
+
+    /// Returns the higher of the local generation and the replicated one.
+    fn highest_generation(&self) -> Generation {
+        self.current_feed()
+            .map_or(self.generation, |key| key.generation.max(self.generation))
+    }
+
+    /// Starts tracking the cache at the batch with sequence number `position`.
+    ///
+    /// At position 0, the engine's cache is known to be empty, so the state is complete. At any later position, the
+    /// blocks from earlier batches are missing.
+    fn start_at(&mut self, position: u64) {
+        self.position = position;
+        self.fingerprints = Fingerprints::default();
+        self.has_state = true;
+        self.is_verified = true;
+
+        if position > 0 {
+            self.cache.set_incomplete();
+            self.start_generation(GenerationReason::Late);
+            return;
+        }
+
+        self.cache = EngineCache::new(self.config.model.clone(), self.config.key, None);
+        if self.highest_generation().is_first() {
+            self.publish(&[], OpKind::NewGeneration);
+        } else {
+            // Replicas have moved past the first generation, and would ignore its ops.
+            self.start_generation(GenerationReason::Recovered);
+        }
+    }
+
+    /// Returns whether the subscriber is in the first generation, but has no batch to tag it with yet.
+    const fn awaits_first_batch(&self) -> bool {
+        self.generation.is_first() && self.position == 0
+    }
+
+    /// Ties the first generation to the engine process whose first batch has this `fingerprint`.
+    ///
+    /// Until a probe detects a restart, gateways can read different processes within one incarnation. If they shared a
+    /// generation, replicas would apply the ops of one process to the blocks of the other (I7).
+    fn tag_first_generation(&mut self, fingerprint: u64) {
+        self.generation = Generation::first(fingerprint);
+        self.publish(&[], OpKind::NewGeneration);
+    }
+
+    /// Starts a generation that is higher than all known ones, and publishes the current cache contents as its first
+    /// ops.
+    fn start_generation(&mut self, reason: GenerationReason) {
+        let contents = self.cache.contents();
+        let tag = generation_id(self.config.replica_id, self.position, &contents);
+        self.generation = self.highest_generation().next(tag);
+
+        self.counters.generations += 1;
+        self.report(SubscriberEvent::Generation {
+            reason,
+            position: self.position,
+        });
+        self.publish(&contents, OpKind::NewGeneration);
+    }
+
+    /// Jumps to the sequence number `position`, and starts a new generation there.
+    fn start_generation_at(&mut self, position: u64, reason: GenerationReason) {
+        self.position = position;
+        self.fingerprints = Fingerprints::default();
+        self.start_generation(reason);
+    }
+
+    /// Starts over with an empty cache after the event stream has revealed an engine restart. `batch` is the batch from
+    /// the new process that revealed it, if any.
+    fn on_engine_restart(&mut self, now: MonoTime, batch: Option<Batch>) {
+        self.counters.restarts += 1;
+        self.outputs.extend([Output::Reset, Output::Probe]);
+
+        // The new process started with an empty cache at sequence number 0, so that state needs no verification.
+        self.discard_state();
+        self.has_state = true;
+        self.is_verified = true;
+        self.start_generation_at(0, GenerationReason::Restart);
+
+        self.request_replay(now);
+        if let Some(batch) = batch {
+            self.receive(now, batch);
+        }
+    }
+
+    /// Reacts if another gateway has started a higher generation, because replicas then ignore this subscriber's ops.
+    ///
+    /// A publisher whose state is complete and up to date takes the feed back by starting an even higher generation
+    /// (P11). In all other cases, the subscriber requests the other gateway's state.
+    fn check_generation(&mut self, now: MonoTime) {
+        let is_overtaken = self.has_state && overtakes(self.highest_generation(), self.generation);
+        if !is_overtaken || mutant::is_active("overtaken-feed-continues") {
+            return;
+        }
+
+        // A different first generation comes from a different engine process, so its position says nothing.
+        let is_behind = self
+            .current_feed()
+            .is_some_and(|feed| !feed.generation.is_first() && feed.position > self.position);
+        let is_up_to_date = self.cache.is_complete() && !self.has_gap() && !is_behind;
+
+        // Two gateways can briefly both act as the publisher. The cooldown makes one of them yield, so that they do not
+        // keep overriding each other.
+        let has_cooled_down = self
+            .last_override_at
+            .is_none_or(|last| now.since_ms(last) >= OVERRIDE_COOLDOWN_MS);
+
+        if self.role == Role::Publisher && is_up_to_date && has_cooled_down {
+            self.last_override_at = Some(now);
+            self.start_generation(GenerationReason::Outrun);
+            // The other gateway may have received a batch that never arrived here.
+            self.check.expedite(now);
+        } else {
+            self.request_hand_off(now, Some(GenerationReason::Outrun));
+        }
+    }
+}
+
+/// Timers and health.
+impl Subscriber {
+    /// Returns when the next check is due, or `None` while a request is outstanding or the engine cannot replay.
+    fn next_check(&self) -> Option<MonoTime> {
+        let is_idle = self.replay.is_none() && self.hand_off.is_none();
+        (is_idle && self.has_engine() && self.supports_replay()).then_some(self.check.due_at())
+    }
+
+    /// Runs all timers that are due.
+    fn run_timers(&mut self, now: MonoTime) {
+        self.on_hand_off_deadline(now);
+        self.on_replay_deadline(now);
+
+        if self.next_check().is_some_and(|check_at| check_at <= now) {
+            self.is_replay_suspended = false;
+            self.request_replay(now);
+        }
+    }
+
+    /// Returns whether batches are missing, or the state may describe an engine process that has since restarted.
+    fn has_gap(&self) -> bool {
+        !self.is_verified
+            || self.hand_off.is_some()
+            || self.buffer.first_seq().is_some()
+            || self.buffer.has_overflowed
+    }
+
+    /// Recomputes how far the state can be trusted, and emits an output if the result has changed.
+    ///
+    /// The state is exact only if the engine is responsive, no batch is missing, and the whole cache is known. If only
+    /// the last condition fails, or there is no state yet, the subscriber is still bootstrapping.
+    fn update_health(&mut self, now: MonoTime) {
+        let health = if self.connection.stale_at(self.supports_replay()) <= now {
+            FeedHealth::Stale
+        } else if self.has_state && self.has_gap() {
+            FeedHealth::Gap
+        } else if self.has_state && self.cache.is_complete() {
+            FeedHealth::Exact
+        } else {
+            FeedHealth::Bootstrapping
+        };
+
+        if health != self.state.health {
+            self.state = SubscriberState { health, since: now };
+            self.outputs.push_back(Output::State(self.state));
+        }
     }
 }
 

@@ -58,7 +58,7 @@ impl Subscriber {
 
     /// Returns whether the engine is connected, and the mesh knows its worker and has not removed it.
     pub(super) fn has_engine(&self) -> bool {
-        self.is_connected
+        self.connection.is_up()
             && self
                 .incarnation
                 .as_ref()
@@ -100,7 +100,7 @@ impl Subscriber {
 
     /// Like [`Self::request_replay`], but carries over the number of attempts that have already failed.
     fn attempt_replay(&mut self, now: MonoTime, failed_attempts: u32) {
-        if self.replay.is_some() || !self.is_connected {
+        if self.replay.is_some() || !self.connection.is_up() {
             return;
         }
         if !self.can_replay() {
@@ -132,7 +132,7 @@ impl Subscriber {
             request_id: id,
             from,
         });
-        self.schedule_check(now);
+        self.check.restart(now, &self.config, self.counters.replays);
     }
 
     /// Requests a replay if batches are known to be missing, either before the buffered ones or because the buffer
@@ -170,7 +170,7 @@ impl Subscriber {
         let is_first_batch = !replay.has_batches;
         replay.has_batches = true;
         replay.deadline = now.plus_ms(REPLAY_TIMEOUT_MS);
-        self.last_seen_at = now;
+        self.connection.on_response(now);
         self.has_replayed = true;
 
         if !self.has_state {
@@ -228,7 +228,7 @@ impl Subscriber {
         };
 
         if outcome == ReplayEnd::Complete {
-            self.last_seen_at = now;
+            self.connection.on_response(now);
             self.on_replay_complete(now, &replay);
             return;
         }
