@@ -16,6 +16,7 @@
 use std::num::NonZeroU32;
 
 use covey_events::subscriber::Batch;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -241,11 +242,5 @@ pub(crate) fn cached_tokens(usage: &Value) -> Option<u64> {
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() / 2);
-    for pair in text.as_bytes().chunks(2) {
-        let high = char::from(pair[0]).to_digit(16)?;
-        let low = char::from(*pair.get(1)?).to_digit(16)?;
-        bytes.push((high << 4 | low) as u8);
-    }
-    Some(bytes)
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }

@@ -3,7 +3,6 @@
 //! Batches normally arrive through a ZeroMQ subscription. Gaps are filled with a *replay*, which asks the engine to
 //! resend batches from its buffer.
 
-use std::fmt::Write as _;
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_events::zmtp::ZmtpSocket;
 use covey_router::{Endpoint, KvEventSource};
+use data_encoding::HEXLOWER;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -157,10 +157,7 @@ impl Events {
         self.next_seq = seq.saturating_add(1);
         self.batches += 1;
 
-        let mut hex = String::with_capacity(2 * payload.len());
-        for byte in payload {
-            let _ = write!(hex, "{byte:02x}");
-        }
+        let hex = HEXLOWER.encode(payload);
         lines.write(&json!({"op": "batch", "t": lines.now(), "seq": seq, "payload_hex": hex}))
     }
 

@@ -1,12 +1,12 @@
 //! Certificates for mutual TLS between gateways.
 //!
 //! Every gateway derives the same certificate authority (CA) from the mesh secret, so there are no certificate files to
-//! distribute. A gateway uses the CA to issue itself a short-lived certificate, with its identity in a SPIFFE-style
-//! URI.
+//! distribute. A gateway uses the CA to issue itself a certificate, with its identity in a SPIFFE-style URI.
 //!
 //! Anyone who knows the secret can claim any identity, so certificates do not protect against malicious members.
 
 use covey_crdt::id::{GatewayName, ReplicaId};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
@@ -25,6 +25,12 @@ const FIRST_YEAR: i32 = 2020;
 const LAST_YEAR: i32 = 2120;
 
 const URI_PREFIX: &str = "spiffe://covey/gateway/";
+/// The bytes of a name that are percent-encoded: all but the unreserved characters of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 /// The PKCS#8 v1 header that precedes a 32-byte Ed25519 seed.
 const PKCS8_ED25519: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
@@ -41,34 +47,22 @@ pub(crate) struct Identity {
 impl Identity {
     /// Returns `spiffe://covey/gateway/<percent-encoded name>/<replica ID>`.
     fn uri(&self) -> String {
-        let mut uri = String::from(URI_PREFIX);
-        for byte in self.name.as_str().bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                uri.push(byte.into());
-            } else {
-                uri.push_str(&format!("%{byte:02X}"));
-            }
-        }
-        uri.push_str(&format!("/{}", self.replica_id));
-        uri
+        let name = utf8_percent_encode(self.name.as_str(), ESCAPED);
+        format!("{URI_PREFIX}{name}/{}", self.replica_id)
     }
 
-    /// Parses the format of [`Self::uri`]. The replica ID must be exactly 32 lowercase hex digits.
+    /// Parses a URI exactly as [`Self::uri`] writes it.
     fn from_uri(uri: &str, versions: WireVersions) -> Option<Self> {
         let (name, replica_id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
-        let is_hex = replica_id
-            .bytes()
-            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        if replica_id.len() != 32 || !is_hex {
-            return None;
-        }
-
-        let name = String::from_utf8(percent_decode(name)?).ok()?;
-        Some(Self {
+        let name = percent_decode_str(name).decode_utf8().ok()?;
+        let identity = Self {
             name: GatewayName::new(&name).ok()?,
             replica_id: ReplicaId(u128::from_str_radix(replica_id, 16).ok()?),
             versions,
-        })
+        };
+
+        // Both parsers are lenient: they accept incomplete escapes, a sign, and any number of digits.
+        (identity.uri() == uri).then_some(identity)
     }
 
     /// Reads the identity from a certificate that TLS has verified. Returns `None` if it is not a gateway's.
@@ -92,20 +86,6 @@ impl Identity {
         let versions = uris.clone().find_map(WireVersions::from_uri)?;
         uris.find_map(|uri| Self::from_uri(uri, versions))
     }
-}
-
-fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte == b'%' {
-            let digits = [bytes.next()?, bytes.next()?];
-            out.push(u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?);
-        } else {
-            out.push(byte);
-        }
-    }
-    Some(out)
 }
 
 /// The mesh's certificate authority. The same secret always yields a byte-identical CA certificate.
@@ -222,6 +202,14 @@ mod tests {
         let ca = |secret: [u8; 32]| MeshCa::derive(&secret).expect("derives").certificate();
         assert_eq!(ca([1; 32]), ca([1; 32]));
         assert_ne!(ca([1; 32]), ca([2; 32]));
+    }
+
+    #[test]
+    fn a_uri_is_spelled_as_in_earlier_releases() {
+        assert_eq!(
+            identity("aZ0-._~/%+ü").uri(),
+            "spiffe://covey/gateway/aZ0-._~%2F%25%2B%C3%BC/00000abc000000000000000000000007"
+        );
     }
 
     #[test]

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use covey_crdt::hash::HashKey;
 use covey_mesh::net_config::NetConfig;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::Deserialize;
 
 use crate::authentication::key_derivation::derive_hash_key_bytes;
@@ -59,7 +60,7 @@ impl SecretFile {
     #[must_use]
     pub fn generate() -> Self {
         Self {
-            secret: to_hex(&random_bytes()),
+            secret: HEXLOWER.encode(&random_bytes()),
             next_secret: None,
             previous_secret: None,
             hash_key: random_bytes(),
@@ -116,7 +117,7 @@ impl SecretFile {
         match step {
             RotationStep::Accept if has_previous => return Err(RotationError::NotRevoked),
             RotationStep::Accept if has_next => {}
-            RotationStep::Accept => self.next_secret = Some(to_hex(&random_bytes())),
+            RotationStep::Accept => self.next_secret = Some(HEXLOWER.encode(&random_bytes())),
 
             RotationStep::Present => match self.next_secret.take() {
                 Some(next) => {
@@ -140,7 +141,7 @@ impl SecretFile {
         for (name, secret) in self.named_secrets() {
             let _ = writeln!(text, "{name} = \"{secret}\"");
         }
-        let _ = writeln!(text, "hash_key = \"{}\"", to_hex(&self.hash_key));
+        let _ = writeln!(text, "hash_key = \"{}\"", HEXLOWER.encode(&self.hash_key));
         text
     }
 
@@ -380,20 +381,9 @@ fn is_hex_or_base64(text: &str) -> bool {
 
 /// Parses 64 hexadecimal digits. The all-zero key is reserved for standalone gateways.
 fn parse_hash_key(digits: &str) -> Option<[u8; 32]> {
-    // `from_str_radix` alone would also accept a sign, as in "+f".
-    if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-
-    let mut key = [0; 32];
-    for (index, byte) in key.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&digits[2 * index..][..2], 16).ok()?;
-    }
+    let bytes = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
+    let key: [u8; 32] = bytes.try_into().ok()?;
     (key != [0; 32]).then_some(key)
-}
-
-pub(crate) fn to_hex(bytes: &[u8; 32]) -> String {
-    bytes.map(|byte| format!("{byte:02x}")).concat()
 }
 
 fn random_bytes() -> [u8; 32] {

@@ -12,7 +12,6 @@ use super::run;
 use super::world::World;
 use crate::Secrets;
 use crate::authentication::key_derivation::derive_hash_key_bytes;
-use crate::authentication::secret_file::to_hex;
 
 const SOON: Duration = Duration::from_secs(10);
 const NEXT_SECRET: &str = "the next secret, which must stay out of the log";
@@ -77,7 +76,7 @@ fn the_log_follows_a_link_from_its_dial_to_its_loss_without_traffic_or_secrets()
     for secret in [
         secret_as_text,
         format!("{SECRET:?}"),
-        to_hex(&derive_hash_key_bytes(&SECRET)),
+        data_encoding::HEXLOWER.encode(&derive_hash_key_bytes(&SECRET)),
         NEXT_SECRET.to_owned(),
     ] {
         assert!(!log.contains(&secret), "{secret:?} is in:\n{log}");
