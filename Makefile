@@ -2,7 +2,7 @@
 # The recipes work with GNU make 3.81 and a POSIX shell, as on macOS.
 
 .DEFAULT_GOAL := help
-.PHONY: help demo dashboard docs reference record-release test test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
+.PHONY: help demo dashboard docs reference record-release test test-crate test-build check slow-tests page-tests check-costs checks lint verify fix mutants coverage fuzz soak \
   benchmark benchmark-admission benchmark-build cpu figures fit-engines suite goodput bench bench-baselines smg dist image cargo release
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
@@ -24,7 +24,7 @@ MORE_FILES := ulimit -Sn "$$(ulimit -Hn)" 2> /dev/null || ulimit -Sn 10240;
 
 # rustc's allocator is jemalloc, and huge pages make it up to a tenth faster. Benchmarks must not inherit this setting.
 ifneq ($(wildcard /sys/kernel/mm/transparent_hugepage),)
-release demo test test-build slow-tests lint check-costs: export MALLOC_CONF ?= thp:always
+release demo test test-crate test-build slow-tests lint check-costs: export MALLOC_CONF ?= thp:always
 endif
 
 help:
@@ -45,6 +45,11 @@ demo: cargo ## Compare gateways with and without the mesh, then partition them a
 
 test: cargo ## Run the tests that need only Rust and a C compiler
 	@$(MORE_FILES) $(TEST) -- --skip slow:: $(SKIP_LOAD_TESTS) $(ARGS)
+
+# `-p` selects other features than the workspace does. The profile has its own folder, so `make test` keeps its build.
+test-crate: cargo ## Test one crate, and rebuild only what has changed (CRATE=mesh)
+	@[ -n "$(CRATE)" ] || { echo "Name a crate, as in: make test-crate CRATE=mesh" >&2; exit 1; }
+	@$(MORE_FILES) cargo test --profile quick -p covey-$(CRATE:covey-%=%) --tests -- --skip slow:: $(SKIP_LOAD_TESTS) $(ARGS)
 
 test-build: cargo
 	@$(TEST) --no-run
