@@ -1,5 +1,7 @@
-//! Checks of the code base: headers, import cycles, layers, disabled lints, unsafe code, checkers of the invariants, paths.
+//! Checks of the code base: headers, import cycles, layers, scattered types, disabled lints, unsafe code, checkers of
+//! the invariants, paths.
 
+mod impls;
 mod imports;
 
 use std::collections::BTreeSet;
@@ -112,6 +114,14 @@ fn no_files_import_each_other() {
     assert_none(
         &imports::cycles(&sources()),
         "import cycles; pass the parts that a function needs, or move the shared type",
+    );
+}
+
+#[test]
+fn no_type_is_spread_over_more_than_three_files() {
+    assert_none(
+        &impls::scattered(&sources()),
+        "types with `impl` blocks in more than three files; give a part its own type, or merge the files",
     );
 }
 
