@@ -57,7 +57,7 @@ fix: cargo ## Format all code, and apply the linters' suggestions
 	cargo fmt --all
 	.ci/format
 
-lint: cargo ## Check the formatting and lints of Rust, Python and TypeScript
+lint: cargo ## Check the formatting and lints of Rust, Python and TypeScript, and Python's types
 	cargo fmt --all --check
 	.ci/format --check
 	cargo clippy $(WORKSPACE) --all-targets --quiet -- -D warnings

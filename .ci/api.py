@@ -14,6 +14,10 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
+
+# An object in rustdoc's JSON format, such as a crate or an item.
+Json = dict[str, Any]
 
 ROOT = Path(__file__).resolve().parents[1]
 RELEASED_API = ROOT / ".ci/last-release-api.txt"
@@ -24,7 +28,7 @@ PACKAGES = ["covey-llm", "covey-crdt", "covey-events", "covey-mesh", "covey-mesh
 IGNORED_TRAITS = re.compile(r"impl.* !?core::\S+::(Freeze|StructuralPartialEq|UnsafeUnpin|(Ref)?UnwindSafe) for ")
 
 
-def build_rustdoc_json():
+def build_rustdoc_json() -> None:
     """Documents the packages of the workspace in the current directory, with their default features."""
     # The JSON format is unstable, so a stable compiler writes it only with RUSTC_BOOTSTRAP.
     environment = os.environ | {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": "-Z unstable-options --output-format json"}
@@ -33,13 +37,14 @@ def build_rustdoc_json():
     subprocess.run(command, env=environment, check=True)
 
 
-def read_crate(name):
-    return json.loads((OUT / f"doc/{name}.json").read_text())
+def read_crate(name: str) -> Json:
+    crate: Json = json.loads((OUT / f"doc/{name}.json").read_text())
+    return crate
 
 
-def reexported_paths(library):
+def reexported_paths(library: Json) -> dict[str, list[list[str]]]:
     """Returns the paths at which other crates define the library's re-exports, by crate."""
-    paths = {}
+    paths: dict[str, list[list[str]]] = {}
     for item in library["index"].values():
         reexport = item["inner"].get("use")
         if not reexport or str(reexport["id"]) in library["index"]:
@@ -50,14 +55,14 @@ def reexported_paths(library):
     return paths
 
 
-def keep_only(crate, paths):
+def keep_only(crate: Json, paths: list[list[str]]) -> None:
     """Makes the items at these paths the only contents of the crate's root module."""
     ids = {tuple(summary["path"]): int(id_) for id_, summary in crate["paths"].items() if id_ in crate["index"]}
     root = crate["index"][str(crate["root"])]
     root["inner"]["module"]["items"] = [ids[tuple(path)] for path in paths]
 
 
-def closed_members(crate, item):
+def closed_members(crate: Json, item: Json) -> list[Json] | None:
     """Returns the members that a host must spell out in full, or None if adding one breaks no host."""
     if "non_exhaustive" in item["attrs"]:
         return None
@@ -73,7 +78,7 @@ def closed_members(crate, item):
     return None
 
 
-def exported_items(crate, id_):
+def exported_items(crate: Json, id_: int | None) -> list[Json]:
     """Returns the crate's own items that a module or a re-export makes public. Any other item stands for itself."""
     match crate["index"].get(str(id_)):
         case None:
@@ -86,7 +91,7 @@ def exported_items(crate, id_):
             return [item]
 
 
-def exhaustive_types(crate):
+def exhaustive_types(crate: Json) -> list[str]:
     """Returns a line for each exhaustive type, so that a new field or variant changes that line."""
     lines = []
     for item in exported_items(crate, crate["root"]):
@@ -97,7 +102,7 @@ def exhaustive_types(crate):
     return lines
 
 
-def list_crate(crate):
+def list_crate(crate: Json) -> list[str]:
     """Returns cargo-public-api's lines, without the crates and modules in which the types happen to be defined."""
     file = OUT / "listed.json"
     file.write_text(json.dumps(crate))
@@ -113,7 +118,7 @@ def list_crate(crate):
     return lines
 
 
-def current_api():
+def current_api() -> set[str]:
     build_rustdoc_json()
     library = read_crate("covey")
     lines = list_crate(library) + exhaustive_types(library)
@@ -125,14 +130,14 @@ def current_api():
     return set(lines)
 
 
-def item_of(line):
+def item_of(line: str) -> str:
     """Returns the item that a line is about, such as `Lease::finish`."""
     implementor = line.rpartition(" for ")[2] if line.startswith("impl") else line
     path = re.search(r"\bcovey::(\w+)(?:<[^>]*>)?(::\w+)?", implementor) or re.search(r"\bcovey::(\w+)()", line)
     return path[1] + (path[2] or "") if path else line
 
 
-def announced_items(released_version):
+def announced_items(released_version: str) -> set[str]:
     """Returns the items that the changelog lists under "Removed names" for the versions after the last release."""
     changelog = (ROOT / "CHANGELOG.md").read_text()
     newer_versions, _ = re.split(rf"(?m)^## {re.escape(released_version)} ", changelog)
@@ -143,7 +148,7 @@ def announced_items(released_version):
     return items
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true", help="record the current API as that of the last release")
     arguments = parser.parse_args()
