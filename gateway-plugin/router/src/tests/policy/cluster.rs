@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::SECOND;
 use super::call::Call;
 use super::engine::{Activity, Engine, Event, LIMIT, Response};
-use crate::probes::{Action, ProbeRequest, Prober, Reply};
+use crate::probes::{Action, Ping, ProbeRequest, Prober, Reply, Silence};
 use crate::workers::{Ineligible, Worker};
 use crate::{Clock, Config, Dispatch, End, Failure, Lease, MeshHost, Router, TICK, WorkerSpec};
 
@@ -298,6 +298,29 @@ impl Cluster {
             self.step();
         }
         self.now() - started
+    }
+
+    /// Watches the only open request, which has just been sent, as the gateway's watchdog does. Its worker answers all
+    /// pings. Returns how long it takes until the router hedges the request, or `None` if it does not within `limit`.
+    pub(super) fn time_until_hedge(&mut self, limit: Duration) -> Option<Duration> {
+        let started = self.now();
+        let sent_at = crate::Instant::ZERO + started;
+
+        while self.now() < started + limit {
+            self.step();
+            let request = self.requests.values_mut().next().expect("an open request");
+            let lease = request.lease.as_ref().expect("the request was sent");
+            let worker = lease.worker();
+
+            let probes = self.gateways[request.call.gateway].router.probes();
+            if probes.check_silence(worker, sent_at) == Silence::Ping {
+                probes.record_ping(worker, Ping::Answered);
+            }
+            if request.dispatch.hedge(worker, sent_at).is_some() {
+                return Some(self.now() - started);
+            }
+        }
+        None
     }
 
     /// Advances the time by one tick.

@@ -10,6 +10,7 @@ mod engine;
 mod estimates;
 mod fairness;
 mod health;
+mod hedges;
 mod models;
 mod outages;
 mod outliers;
