@@ -13,7 +13,8 @@ use covey_mesh::status::Phase;
 use covey_mesh_net::derive_hash_key;
 
 use crate::support::{
-    DEADLINE, Gateway, SECRET, free_address, gateway, gateway_with, net, try_gateway, wait_for,
+    DEADLINE, Gateway, SECRET, free_address, gateway, gateway_with, let_run, net, try_gateway,
+    wait_for,
 };
 
 fn worker() -> WorkerId {
@@ -224,7 +225,7 @@ fn gateways_of_another_cluster_are_refused_and_do_not_merge() {
         })
     };
     wait_for("refused on both sides", || refused(&a) && refused(&b));
-    std::thread::sleep(Duration::from_secs(2));
+    let_run(Duration::from_secs(2));
     let dials = b.mesh.counters().dials.get();
     assert!(
         dials <= 1 + started.elapsed().as_secs(),

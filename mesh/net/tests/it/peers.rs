@@ -8,7 +8,7 @@ use covey_mesh::status::Phase;
 use covey_mesh_net::{LinkFailure, StartError};
 
 use crate::support::{
-    DEADLINE, Gateway, free_address, gateway, gateway_with, net, try_gateway, wait_for,
+    DEADLINE, Gateway, free_address, gateway, gateway_with, let_run, net, try_gateway, wait_for,
 };
 
 #[test]
@@ -131,7 +131,7 @@ fn own_addresses_among_the_seeds_are_never_dialled() {
     let mut own = net(&[port]);
     own.listen = port;
     let a = gateway_with("a", own);
-    std::thread::sleep(Duration::from_millis(500));
+    let_run(Duration::from_millis(500));
     assert_eq!(a.mesh.counters().dials.get(), 0);
     wait_for("it is clean without peers", || {
         a.mesh.status().phase == Phase::Clean
@@ -180,7 +180,9 @@ fn a_gateway_that_leaves_is_unlinked_and_is_linked_again_after_its_restart() {
 fn a_seed_that_starts_later_is_linked() {
     let port = free_address();
     let a = gateway("a", &[port]);
-    std::thread::sleep(Duration::from_millis(1_500));
+    wait_for("the first dial fails", || {
+        a.mesh.counters().dials.get() >= 2
+    });
     let mut late = net(&[]);
     late.listen = port;
     let b = gateway_with("b", late);

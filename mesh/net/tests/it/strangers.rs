@@ -2,7 +2,6 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::mpsc;
-use std::time::Duration;
 
 use crate::support::{DEADLINE, Gateway, gateway, wait_for};
 
@@ -41,11 +40,16 @@ fn linked_pair() -> (Gateway, Gateway, Vec<Vec<u8>>) {
     std::thread::spawn(move || relay_and_copy(&relay, target, &copies));
     let b = gateway("b", &[through]);
     wait_for("linked", || a.linked() == ["b"] && b.linked() == ["a"]);
+
+    let mut copies = Vec::new();
+    wait_for("the relay has seen the handshake and gossip", || {
+        copies.extend(taken.try_iter());
+        copies.len() > 10 && a.mesh.counters().membership_messages_in.get() > 2
+    });
     wait_for("both are clean and equal", || {
         a.mesh.status().digest.is_some() && state(&a) == state(&b)
     });
-    std::thread::sleep(Duration::from_millis(500));
-    (a, b, taken.try_iter().collect())
+    (a, b, copies)
 }
 
 /// Returns digest, vector and size of a replica.
@@ -106,7 +110,6 @@ fn a_megabyte_of_random_datagrams_changes_nothing() {
 #[test]
 fn forged_truncated_and_replayed_datagrams_change_nothing() {
     let (a, b, copies) = linked_pair();
-    assert!(copies.len() > 10, "the relay saw the handshake");
     let replica_ids = (a.mesh.replica_id(), b.mesh.replica_id());
     let held = (state(&a), state(&b));
     let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
@@ -132,7 +135,7 @@ fn are_unaffected(
     b: &Gateway,
     replica_ids: (covey_crdt::id::ReplicaId, covey_crdt::id::ReplicaId),
 ) {
-    std::thread::sleep(Duration::from_millis(500));
+    // These messages arrive at the same socket, and therefore after the stranger's datagrams.
     let before = a.mesh.counters().membership_messages_in.get();
     wait_for("membership messages arrive", || {
         a.mesh.counters().membership_messages_in.get() > before + 2

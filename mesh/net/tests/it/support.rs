@@ -222,3 +222,8 @@ pub(crate) fn wait_for(what: &str, mut reached: impl FnMut() -> bool) {
         std::thread::sleep(Duration::from_millis(5));
     }
 }
+
+/// Lets the gateways run for a period in which something must not happen. Use [`wait_for`] for what must happen.
+pub(crate) fn let_run(at_least: Duration) {
+    std::thread::sleep(at_least);
+}

@@ -225,12 +225,17 @@ mod tests {
             .await
             .expect("sent");
         assert_eq!(received(&gateways[2]).await, (b"others".to_vec(), ports[0]));
-        // The socket has received both lost datagrams before this one.
         let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
             .await
             .expect("a free port");
         stranger.send_to(b"unknown", ports[1]).await.expect("sent");
-        sleep(Duration::from_millis(50)).await;
+        // The switch counts a datagram once it has decided whether to drop it.
+        let all_bytes = 5 * HEADER_BYTES + "therebacklostlostothers".len() as u64;
+        crate::until("both are dropped", async || {
+            switch.sent_bytes() == all_bytes
+        })
+        .await
+        .expect("in time");
         switch.heal();
         gateways[2]
             .send_to(b"healed", ports[1])
