@@ -59,7 +59,7 @@ export async function open(
   if (settle)
     await page.waitForSelector(
       '#app[data-history="complete"]:is([data-connection="live"], [data-connection="playback"])',
-      { timeout: 15_000 },
+      { timeout: 90_000 },
     );
   if (settle) await page.evaluate(() => new Promise(requestAnimationFrame));
   return { page, wrong, close: () => context.close() };

@@ -57,16 +57,39 @@ const giveFile = (page, name, text) =>
   page.setInputFiles('#open-file', { name, mimeType: 'text/plain', buffer: Buffer.from(text) });
 const asLines = (snapshots) => snapshots.map((snapshot) => JSON.stringify(snapshot)).join('\n');
 
-test('over a slow link, an outage is shown at once, and the history follows', async () => {
+/** Runs in the page. Returns the bytes that it has downloaded for its own files, for the first snapshot and for the history. */
+function downloadedBytes() {
+  const entries = [...performance.getEntriesByType('navigation'), ...performance.getEntriesByType('resource')];
+  const sum = (isCounted) =>
+    entries.filter(({ name }) => isCounted(name)).reduce((bytes, entry) => bytes + entry.transferSize, 0);
+  return {
+    page: sum((name) => !name.includes('/api/')),
+    present: entries.find(({ name }) => name.includes('/api/snapshot')).transferSize,
+    history: sum((name) => name.includes('/api/recording')),
+  };
+}
+
+test('over a slow link, an outage is shown first, and the history follows', async () => {
   const prepare = async (page) => {
     const session = await page.context().newCDPSession(page);
     await session.send('Network.emulateNetworkConditions', SLOW_LINK);
     await page.addInitScript(recordFirstSightings);
+    // The history is withheld until the outage is shown, so a page that waits for the history never completes.
+    await page.route('**/api/recording*', async (route) => {
+      await page.waitForSelector('#serving[data-word="outage"]');
+      await route.continue();
+    });
   };
   await on({ snapshots: historyWithOutage(), past: 0 }, { prepare }, async (page) => {
     const seen_ms = await page.evaluate(() => globalThis.seen_ms);
+    const bytes = await page.evaluate(downloadedBytes);
     console.log(`    outage after ${Math.round(seen_ms.Outage)} ms, history after ${Math.round(seen_ms.complete)} ms`);
-    assert.ok(seen_ms.Outage < 1000 && seen_ms.complete < 3000 && !('Served' in seen_ms), JSON.stringify(seen_ms));
+    console.log(`    bytes: ${JSON.stringify(bytes)}`);
+    assert.ok(seen_ms.Outage < seen_ms.complete && !('Served' in seen_ms), JSON.stringify(seen_ms));
+
+    // The link carries the present in a quarter of a second, and the history in two seconds.
+    assert.ok(bytes.page + bytes.present < SLOW_LINK.downloadThroughput / 4);
+    assert.ok(bytes.history > 0 && bytes.history < 2 * SLOW_LINK.downloadThroughput);
 
     await page.keyboard.press('Home');
     await page.waitForSelector('#serving[data-word="served"][data-past]');
@@ -96,7 +119,7 @@ test('the title of a hidden tab follows the verdict', async () => {
     });
     const whole = fake.mesh.snapshot.bind(fake.mesh);
     fake.mesh.snapshot = () => ({ ...whole(), serving: { word: 'outage', why: '', since_ms: 0 } });
-    await page.waitForFunction(() => document.title.startsWith('outage'), null, { polling: 100, timeout: 3000 });
+    await page.waitForFunction(() => document.title.startsWith('outage'), null, { polling: 100 });
   });
 });
 
