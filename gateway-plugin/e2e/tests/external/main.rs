@@ -1,4 +1,5 @@
-//! Tests that need large downloads or a second build. `cargo test` runs them only with `--test external`.
+//! Tests that need large downloads, a second build or an idle machine. `cargo test` runs them only with
+//! `--test external`.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
@@ -8,6 +9,7 @@ mod envoy;
 mod llama_cpp;
 mod ollama;
 mod second_day;
+mod times;
 mod upgrade;
 
 #[path = "../it/kit/mod.rs"]

@@ -91,7 +91,7 @@ async fn the_head_of_a_stream_is_not_its_first_token_and_missing_usage_is_estima
     while !text.ends_with(delta("x").repeat(2).as_bytes()) {
         text.extend(response.chunk().await.expect("no error").expect("a part"));
     }
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    pace(Duration::from_millis(100)).await;
     engines[0].release(1);
     response.text().await.expect("the rest");
     until_metric(&gateway, REQUESTS, &[("status", "200")], 1.0).await;

@@ -281,7 +281,7 @@ async fn errors_of_the_client_and_failures_after_output_are_not_repeated() {
 /// Paces a test's requests, because a failing worker gets only occasional trials until it is ejected.
 async fn wait_for_next_trial(sent: usize) {
     assert!(sent < 200, "the worker is not ejected");
-    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    pace(std::time::Duration::from_millis(100)).await;
 }
 
 /// vLLM with `--shutdown-timeout` keeps its `/health` at 200 after SIGTERM.

@@ -86,7 +86,7 @@ async fn a_search_returns_only_the_matching_workers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gateway() {
+async fn a_shutdown_is_in_the_stream_and_the_stream_ends_with_its_gateway() {
     let mesh = Mesh::new().unwrap();
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let (one, two) = pair(&worker, &mesh).await;
@@ -128,7 +128,6 @@ async fn a_shutdown_is_in_the_stream_at_once_and_the_stream_ends_with_its_gatewa
             text = rest.to_owned();
         }
     }
-    assert_within(left.elapsed(), 3);
     assert!(
         snapshots
             .windows(2)

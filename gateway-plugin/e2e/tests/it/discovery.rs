@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use covey_mesh::input::UNTRACKED;
 use parking_lot::Mutex;
@@ -21,6 +22,7 @@ pub(crate) struct Dns {
     pub(crate) address: SocketAddr,
     /// `None`: the server does not respond.
     workers: Arc<Mutex<Option<Vec<SocketAddr>>>>,
+    srv_queries: Arc<AtomicUsize>,
 }
 
 impl Dns {
@@ -29,12 +31,17 @@ impl Dns {
         let dns = Self {
             address: socket.local_addr().expect("an address"),
             workers: Arc::default(),
+            srv_queries: Arc::default(),
         };
         dns.set(Some(workers));
         let workers = Arc::clone(&dns.workers);
+        let srv_queries = Arc::clone(&dns.srv_queries);
         tokio::spawn(async move {
             let mut buffer = [0; 1_024];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
+                let (_, kind) = question(&buffer[..length]);
+                srv_queries.fetch_add(usize::from(kind == SRV), Ordering::Relaxed);
+
                 let workers = workers.lock().clone();
                 if let Some(workers) = workers {
                     let _ = socket
@@ -50,6 +57,13 @@ impl Dns {
         *self.workers.lock() = Some(addresses.to_vec());
     }
 
+    /// Waits until the gateway has looked up its service, and then asks again. By then, it has acted on any response.
+    async fn until_asked_twice(&self) {
+        let queries = || self.srv_queries.load(Ordering::Relaxed);
+        let wanted = queries() + 2;
+        until("two lookups", || queries() >= wanted).await;
+    }
+
     fn set(&self, workers: Option<&[&FakeWorker]>) {
         let addresses =
             workers.map(|workers| workers.iter().map(|worker| worker.address).collect());
@@ -57,9 +71,8 @@ impl Dns {
     }
 }
 
-/// Returns the response to a query. One SRV target has no address. All other names have the first worker's IPv4
-/// address, or else 127.0.0.1.
-fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
+/// Returns the question section of a query, and the record type that it asks for.
+fn question(query: &[u8]) -> (&[u8], u16) {
     let name = query[12..]
         .iter()
         .position(|byte| *byte == 0)
@@ -67,6 +80,13 @@ fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
         + 1;
     let question = &query[12..12 + name + 4];
     let kind = u16::from_be_bytes([question[name], question[name + 1]]);
+    (question, kind)
+}
+
+/// Returns the response to a query. One SRV target has no address. All other names have the first worker's IPv4
+/// address, or else 127.0.0.1.
+fn response(query: &[u8], workers: &[SocketAddr]) -> Vec<u8> {
+    let (question, kind) = question(query);
     let host = match workers.first().map(SocketAddr::ip) {
         Some(IpAddr::V4(ip)) => ip.octets(),
         Some(IpAddr::V6(_)) | None => [127, 0, 0, 1],
@@ -163,9 +183,9 @@ async fn workers_follow_dns_and_stay_while_it_does_not_respond() {
     })
     .await;
     dns.set(Some(&[]));
-    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    dns.until_asked_twice().await;
     dns.set(None);
-    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    dns.until_asked_twice().await;
     assert_eq!(
         urls(&gateway),
         of(&[b, c]),
@@ -268,7 +288,7 @@ async fn workers_stay_after_a_reload_until_the_new_service_is_found() {
     let text = std::fs::read_to_string(&file).expect("it is there");
     std::fs::write(&file, text.replace("old.test", "new.test")).expect("written");
     assert_eq!(status_of(gateway.admin_post("/reload")).await, 200);
-    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    dns.until_asked_twice().await;
     assert_eq!(urls(&gateway), [old.url()].into());
     dns.set(Some(&[&new]));
     until("the new service is used", || {

@@ -49,14 +49,7 @@ async fn forgetting_a_worker_applies_a_larger_cache_size_and_keeps_its_drain() {
     let gateway = gateway(&[&worker], &[]).await;
     until_replicated_size(&gateway, Some(1_000_000)).await;
     let run = |action| {
-        let args = [
-            "workers",
-            action,
-            "w0",
-            "--timeout=90s",
-            "--admin",
-            &gateway.admin,
-        ];
+        let args = ["workers", action, "w0", "--admin", &gateway.admin];
         output_of(&mut covey(&args)).0 == Some(0)
     };
     until("the drain is accepted", || run("drain")).await;

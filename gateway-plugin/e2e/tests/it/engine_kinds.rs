@@ -56,15 +56,7 @@ async fn ollama(id: &'static str, owner: &'static str, has_version: bool) -> Fak
 
 /// Waits until `covey doctor` prints all these texts. Returns its output.
 pub(super) async fn until_doctor(gateway: &TestGateway, texts: &[&str]) -> String {
-    let doctor = async || {
-        output_of(&mut covey(&[
-            "doctor",
-            "--timeout=90s",
-            "--admin",
-            &gateway.admin,
-        ]))
-        .1
-    };
+    let doctor = async || output_of(&mut covey(&["doctor", "--admin", &gateway.admin])).1;
     until_read("doctor", doctor, |out| {
         texts.iter().all(|text| out.contains(text))
     })
@@ -282,7 +274,7 @@ async fn requests_beyond_the_stated_slots_wait_in_the_gateway_and_a_rejected_one
         "one runs, and two wait in the engine"
     );
     for _ in 0..7 {
-        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        pace(std::time::Duration::from_millis(200)).await;
         let sent = worker.requests().len();
         worker.release(1);
         until("the next one is admitted", || {

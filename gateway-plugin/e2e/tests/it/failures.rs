@@ -109,7 +109,7 @@ async fn a_gateway_without_file_descriptors_does_not_mask_workers() {
         .filter_map(|_| std::net::TcpStream::connect(&address).ok())
         .collect();
     let checks = worker.probes("/health");
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    let_run(Duration::from_millis(500)).await;
     drop(connections);
     until("health is checked again", || {
         worker.probes("/health") > checks + 2

@@ -94,31 +94,37 @@ async fn a_sleeping_pool_answers_503_after_the_queue_timeout_or_the_cold_start_t
 
 #[tokio::test]
 async fn a_request_without_a_first_token_in_time_gets_504_and_is_cancelled() {
-    let engines = FakeWorker::fleet(&["a"]).await;
-    let gateway = gateway_for(&engines, &["limits.first_token_timeout = '200ms'"]).await;
     let body = chat("a", 0, 200);
     // Engines send the head of a stream before they compute.
     let cases = [
         (body.clone(), vec![Step::Await]),
         (streamed(body), vec![sse_head(), Step::Await]),
     ];
-    for (nth, (body, steps)) in cases.into_iter().enumerate() {
+    for (body, steps) in cases {
+        let engines = FakeWorker::fleet(&["a"]).await;
         engines[0].state().response = Some(steps);
-        let (status, error) = error_of(gateway.chat(&body).await).await;
-        assert_eq!(
-            (status, error["code"].as_str()),
-            (504, Some("first_token_timeout")),
-            "{error}"
-        );
-        until("the engine can stop", || engines[0].hangups() == nth + 1).await;
+        let gateway = gateway_for(&engines, &["limits.first_token_timeout = '200ms'"]).await;
+
+        let mut sent = 0.0;
+        retry_if_late("the request reaches the engine", async || {
+            let (status, error) = error_of(gateway.chat(&body).await).await;
+            assert_eq!(
+                (status, error["code"].as_str()),
+                (504, Some("first_token_timeout")),
+                "{error}"
+            );
+            sent += 1.0;
+            (accepted(&engines) != [0]).then_some(())
+        })
+        .await;
+
+        until("the engine can stop", || {
+            accepted(&engines) == [engines[0].hangups()]
+        })
+        .await;
+        let labels = [("model", "a"), ("status", "504")];
+        until_metric(&gateway, "covey_model_requests_total", &labels, sent).await;
     }
-    until_metric(
-        &gateway,
-        "covey_model_requests_total",
-        &[("model", "a"), ("status", "504")],
-        2.0,
-    )
-    .await;
 }
 
 #[tokio::test]
@@ -128,7 +134,11 @@ async fn the_first_token_timeout_does_not_limit_the_rest_of_a_stream() {
     let pause = Step::Pause(Duration::from_millis(2_500));
     engines[0].state().response = Some(vec![sse_head(), raw(&first), pause, raw(&rest)]);
     let gateway = gateway_for(&engines, &["limits.first_token_timeout = '2s'"]).await;
-    let response = gateway.chat(&streamed(chat("a", 0, 200))).await;
+    let response = retry_if_late("the first token", async || {
+        let response = gateway.chat(&streamed(chat("a", 0, 200))).await;
+        (response.status() != 504).then_some(response)
+    })
+    .await;
     assert_eq!(response.text().await.expect("a stream"), first + &rest);
 }
 

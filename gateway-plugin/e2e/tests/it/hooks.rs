@@ -26,7 +26,7 @@ async fn chats_until_a_new_replica_id(
             .await;
         assert_eq!(response.status(), 200, "no request fails");
         stale |= response.headers()["x-covey-outcome"] == "stale";
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        pace(Duration::from_millis(20)).await;
     }
     stale
 }
@@ -45,13 +45,16 @@ async fn no_request_fails_if_the_mesh_thread_panics_or_stalls() {
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateway = gateway(&[&worker], &["--test-hooks"]).await;
     gateway.ready().await;
-    for what in ["panic", "stall"] {
+    let is_ever_stale_after = async |what| {
         let before = gateway.mesh().replica_id();
         assert_eq!(post(&gateway, what).await, 202);
-        let stale = chats_until_a_new_replica_id(&gateway, before).await;
-        assert!(
-            stale || what == "panic",
-            "the outcome `stale` marks requests with an old index"
-        );
-    }
+        chats_until_a_new_replica_id(&gateway, before).await
+    };
+
+    is_ever_stale_after("panic").await;
+    // The index is stale only for about a second, until the watchdog replaces the thread.
+    retry_if_late("a request has the outcome `stale`", async || {
+        is_ever_stale_after("stall").await.then_some(())
+    })
+    .await;
 }

@@ -1,8 +1,6 @@
 //! `covey status` and `covey diff` with hostile servers: endless bodies and pages, extreme numbers, escape sequences.
 //! The commands must not hang, panic, exhaust memory or pass escape sequences to the terminal.
 
-use std::time::Instant;
-
 use covey_gateway::admin::MeshReport;
 use serde_json::{Value, json};
 
@@ -43,8 +41,8 @@ async fn endless_bodies_are_read_within_bounds() {
     .await;
     let admin = server.address.to_string();
     let commands: [(&[&str], &str); 2] = [
-        (&["status", "--admin", &admin, "--timeout", "90s"], "/mesh"),
-        (&["diff", &admin, &admin, "--timeout", "90s"], "/mesh/state"),
+        (&["status", "--admin", &admin], "/mesh"),
+        (&["diff", &admin, &admin], "/mesh/state"),
     ];
     for (command, path) in commands {
         let (code, _, log) = run(command);
@@ -56,7 +54,7 @@ async fn endless_bodies_are_read_within_bounds() {
     }
     let head = "HTTP/1.1 503 Unavailable\r\nconnection: close\r\n\r\n";
     server.set_script(move |_| vec![Step::Send(head.into()), Step::Forever(b"not yet ".to_vec())]);
-    let (code, _, log) = run(&["status", "--admin", &admin, "--timeout", "90s"]);
+    let (code, _, log) = run(&["status", "--admin", &admin]);
     assert!(
         code == Some(2) && log.contains("replied: not yet not yet") && log.len() < 650,
         "{log}"
@@ -65,7 +63,6 @@ async fn endless_bodies_are_read_within_bounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn endless_pages_are_read_within_bounds() {
-    let started = Instant::now();
     let count = std::sync::atomic::AtomicU64::new(0);
     let server = FakeWorker::start(move |_| {
         let nth = count.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
@@ -79,7 +76,6 @@ async fn endless_pages_are_read_within_bounds() {
     let is_named =
         log.contains("more than 1024 pages") || log.contains("did not send its state within 2 s");
     assert!(code == Some(2) && is_named && log.contains(&admin), "{log}");
-    assert_within(started.elapsed(), 30);
 }
 
 #[tokio::test(flavor = "multi_thread")]

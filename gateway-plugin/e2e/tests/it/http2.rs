@@ -233,7 +233,7 @@ async fn a_shutdown_sends_goaway_and_completes_open_streams() {
     assert!(!stopped.is_finished());
     worker.release(1);
     assert_eq!(text(response).await, delta("one") + DONE);
-    let stopped = timeout(Duration::from_secs(60), stopped).await;
+    let stopped = timeout(TIMEOUT, stopped).await;
     assert!(stopped.expect("in time").expect("no panic"), "drained");
 }
 

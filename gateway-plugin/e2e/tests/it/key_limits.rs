@@ -182,7 +182,7 @@ async fn a_key_uses_and_lists_only_its_models() {
 async fn offer(gateways: &[Process], key: usize, count: u32, pause: Duration) -> Vec<bool> {
     let (start, mut sent) = (Instant::now(), Vec::new());
     for (nth, gateway) in (0..count).zip(gateways.iter().cycle()) {
-        tokio::time::sleep_until((start + pause * nth).into()).await;
+        pace_until(start + pause * nth).await;
         sent.push(tokio::spawn(status_of(ask(gateway, key))));
     }
     futures_util::future::join_all(sent)

@@ -26,19 +26,7 @@ fn turn(model: &str, system: &str, conversation: usize, turn: usize) -> Value {
 
 /// Runs `covey workers drain`. Returns its standard output and its standard error.
 async fn drain(gateway: &Api, args: &[&str]) -> (String, String) {
-    let mut command = covey(
-        &[
-            &[
-                "workers",
-                "--timeout=90s",
-                "--admin",
-                &gateway.admin,
-                "drain",
-            ],
-            args,
-        ]
-        .concat(),
-    );
+    let mut command = covey(&[&["workers", "--admin", &gateway.admin, "drain"], args].concat());
     let (code, out, err) = tokio::task::spawn_blocking(move || output_of(&mut command))
         .await
         .unwrap();
@@ -165,7 +153,8 @@ async fn a_drain_waits_for_its_grace_period_and_for_the_requests_of_all_gateways
         one.router().eligibility(&one.workers()[0]).is_err()
     })
     .await;
-    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    // The command polls twice per second.
+    let_run(Duration::from_millis(1_500)).await;
     assert!(!waiting.is_finished());
     worker.release(1);
     assert_eq!(

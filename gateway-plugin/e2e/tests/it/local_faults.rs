@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
+use covey_router::probes::{PING_TIMEOUT, SILENCE_CHECK_DELAY};
 use futures_util::future::join_all;
 
 use crate::kit::*;
 
 const UP: &str = "covey_worker_up";
-
-/// Longer than the silence after which a request at an unreachable worker is hedged.
-const LONG_SILENCE: Duration = Duration::from_secs(10);
 
 #[tokio::test]
 async fn a_lost_request_stalls_the_worker_only_for_its_own_gateway() {
@@ -24,8 +22,9 @@ async fn a_lost_request_stalls_the_worker_only_for_its_own_gateway() {
     let _lost = gateways[0].chat(&streamed(chat("a", 0, 2_000))).await;
     until_metric(&gateways[0], UP, &[], 0.0).await;
     until_probed(&engine, "/metrics", 40).await;
+    // The stall lasts, so a gateway that had adopted it would never show the worker as up.
     for gateway in &gateways[1..] {
-        assert_eq!(gateway.metric(UP).await, 1.0);
+        until_metric(gateway, UP, &[], 1.0).await;
     }
 
     // Once the engine itself reports a request without progress, the stall is a fact for all gateways.
@@ -44,11 +43,7 @@ async fn hold_request(
         engine.state().response = Some(vec![Step::Await, chat_json("late")]);
     }
     // The stall timeout follows from this interval, and must not end within a test.
-    let gateway = Process::at(
-        &urls(engines),
-        &[NO_MODELS, "limits.probe_interval = '20s'"],
-    )
-    .await;
+    let gateway = Process::at(&urls(engines), &[NO_MODELS, "limits.probe_interval = '1h'"]).await;
     let status = tokio::spawn(status_of(
         gateway
             .post("/v1/chat/completions")
@@ -103,10 +98,13 @@ async fn a_request_stays_on_a_worker_that_is_slow_or_draining() {
 
     let case = async |change: Change| {
         let mut engines = FakeWorker::fleet(&["a", "a"]).await;
-        let (_gateway, holder, status) = hold_request(&mut engines).await;
+        let (gateway, holder, status) = hold_request(&mut engines).await;
         let _holder = change(holder);
+        until_metric(&gateway, UP, &[], 1.0).await;
 
-        assert!(tokio::time::timeout(LONG_SILENCE, status).await.is_err());
+        // By now, a request at an unreachable worker would have been hedged.
+        let_run(SILENCE_CHECK_DELAY + 2 * PING_TIMEOUT).await;
+        assert!(!status.is_finished());
         assert_eq!(accepted(&engines), [0]);
     };
     join_all([has_slow_health_checks, fails_health_checks, closes_its_port].map(case)).await;
@@ -192,6 +190,23 @@ mod slow {
             .any(|file| fs::read_link(file.path()).is_ok_and(|target| sockets.contains(&target)))
     }
 
+    /// Waits until the election has settled, and returns the index of one of the two owners. While gateways join, one
+    /// can own the worker only briefly.
+    async fn settled_owner(gateways: &[Process], engine: &FakeWorker) -> usize {
+        let owned = async || join_all(gateways.iter().map(|gateway| gateway.metric(OWNED))).await;
+        let read_twice = async || {
+            let before = owned().await;
+            until_probed(engine, "/metrics", 10).await;
+            (before, owned().await)
+        };
+        let (owned, _) = until_read("two lasting owners", read_twice, |(before, after)| {
+            before == after && after.iter().sum::<f64>() == 2.0
+        })
+        .await;
+
+        owned.iter().position(|count| *count == 1.0).unwrap()
+    }
+
     #[tokio::test]
     async fn an_owner_that_a_proxy_turns_away_yields_and_shows_an_incident() {
         let case = async |(prefix, status)| {
@@ -203,16 +218,7 @@ mod slow {
             let settings = Process::settings("gateway", &[url]).with(&[NO_MODELS, intervals]);
             let mut gateways = Process::members(&mesh, 3, &settings).await;
 
-            // Let the election settle.
-            until_probed(&engine, "/metrics", 10).await;
-            let owned = join_all(gateways.iter().map(|gateway| gateway.metric(OWNED))).await;
-            let blocked = gateways.remove(
-                owned
-                    .iter()
-                    .position(|count| *count == 1.0)
-                    .expect("an owner"),
-            );
-
+            let blocked = gateways.remove(settled_owner(&gateways, &engine).await);
             let pid = blocked.child.pid().as_raw_nonzero().get();
             *rule.lock().unwrap() = Some(Rule {
                 pid,
@@ -222,11 +228,14 @@ mod slow {
             until_metric(&blocked, INCIDENT, BLOCKED, 1.0).await;
             until_metric(&blocked, OWNED, &[], 0.0).await;
 
+            // On a busy machine, the proxy can make anyone's probes time out. The router's tests in `failed_reads` show
+            // that the blocked owner never misleads the others, even for a moment.
             for gateway in &gateways {
                 until_metric(gateway, OWNED, &[], 1.0).await;
-                let (_, models) = text_of(client().get(gateway.url("/v1/models"))).await;
-                assert!(models.contains(r#""id":"a""#), "{models}");
-                assert_eq!(gateway.metric(UP).await, 1.0);
+                until_metric(gateway, UP, &[], 1.0).await;
+
+                let models = async || text_of(client().get(gateway.url("/v1/models"))).await.1;
+                until_read("the model", models, |list| list.contains(r#""id":"a""#)).await;
                 assert_eq!(gateway.chat(&chat("a", 0, 200)).await.status(), 200);
             }
 

@@ -52,6 +52,7 @@ mod mesh;
 mod mesh_mode;
 #[path = "../../../examples/mesh_only.rs"]
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[expect(clippy::disallowed_methods, reason = "the example polls on its own")]
 mod mesh_only;
 mod nesting;
 mod operator;

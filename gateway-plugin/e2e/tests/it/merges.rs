@@ -186,7 +186,7 @@ mod slow {
 
         let clock = WallClock::ahead_by(2 * HOUR_S);
         start_again(fast, clock.attach(covey(&[]))).await;
-        tokio::time::sleep(Duration::from_secs(62)).await;
+        let_run(Duration::from_secs(62)).await;
         start_again(right, covey(&[])).await;
         until_converged(&[fast, right]).await;
 

@@ -2,7 +2,6 @@
 //! exit codes.
 
 use std::process::Output;
-use std::time::{Duration, Instant};
 
 use covey_status::{IncidentKind, Verdict};
 use serde_json::Value;
@@ -137,17 +136,18 @@ async fn a_diff_without_a_response_names_the_address_and_exits_with_2() {
             .code(),
         Some(0)
     );
-    // If the mesh thread stalls, the request fails within seconds.
+    // If the mesh thread stalls, the request fails, unless a new thread is there to answer it.
     let hook = one.admin_url("/test/mesh/stall");
     assert_eq!(status_of(client().post(&hook)).await, 202);
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let began = Instant::now();
+    until("the thread stalls", || {
+        one.child.log().contains("is stalling the mesh thread")
+    })
+    .await;
     let (status, text) = one.get("/mesh/state").await;
     assert!(
-        status == 200 || (status == 503 && text.contains("did not answer")),
+        status == 200 || (status == 503 && text.contains("did not reply")),
         "{status} {text}"
     );
-    assert_within(began.elapsed(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]

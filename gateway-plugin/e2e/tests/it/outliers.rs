@@ -3,26 +3,9 @@
 use std::time::Duration;
 
 use covey_router::workers::Ineligible;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::kit::*;
-
-pub(crate) fn bad_request() -> Vec<Step> {
-    let error = r#"{"error": {"message": "tool choice requires --tool-call-parser"}}"#;
-    vec![reply("400 Bad Request", "application/json", error)]
-}
-
-/// Returns a stream that has only a role and a finish reason.
-pub(crate) fn empty_stream() -> Vec<Step> {
-    let role = json!({"choices": [{"index": 0, "delta": {"role": "assistant", "content": ""}}]});
-    vec![
-        sse_head(),
-        raw(&format!("data: {role}\n\n")),
-        Step::Pause(Duration::from_millis(2)),
-        raw(&finish("stop")),
-        raw(DONE),
-    ]
-}
 
 fn ejected(gateway: &TestGateway) -> Vec<String> {
     let workers = gateway.workers().into_iter();
@@ -64,7 +47,7 @@ async fn a_worker_that_fails_valid_requests_is_ejected_and_few_clients_notice() 
         while ejected(&gateway) != ["w1"] {
             sent += 1;
             assert!(sent < 600, "{name}: {:?}", accepted(&workers));
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            pace(Duration::from_millis(50)).await;
 
             let body = chat_body(&format!("question {sent}"), is_stream);
             unanswered += u32::from(!is_answered(&gateway, &body).await);

@@ -169,7 +169,7 @@ async fn a_worker_is_added_drained_and_removed_on_all_gateways() {
         (Some(0), "new and its coverage are removed\n".to_owned())
     );
     until("no gateway has it", || all(&[&one, &two, &three], None)).await;
-    tokio::time::sleep(Duration::from_millis(600)).await;
+    let_run(Duration::from_millis(600)).await;
     assert!(all(&[&one, &two, &three], None), "it returned");
     let refused = |args: &[&str], reason: &str| {
         let (code, text) = workers(&one, args);

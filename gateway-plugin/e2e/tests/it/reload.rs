@@ -92,7 +92,7 @@ async fn no_request_fails_while_workers_are_added_and_removed() {
                         .chat(&chat_body(&format!("{client} {nth}"), false))
                         .await;
                     assert_eq!(response.status(), 200, "{:?}", response.text().await);
-                    tokio::time::sleep(Duration::from_millis(2)).await;
+                    pace(Duration::from_millis(2)).await;
                 }
             })
         })

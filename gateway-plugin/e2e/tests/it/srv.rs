@@ -77,7 +77,7 @@ async fn respond(socket: Arc<UdpSocket>, client: SocketAddr, query: Vec<u8>, tar
         let index: usize = str::from_utf8(&question[1..4]).unwrap().parse().unwrap();
         match targets[index].answer {
             Answer::After(delay) => {
-                tokio::time::sleep(delay).await;
+                pace(delay).await;
                 records.extend((kind == 1).then(|| vec![127, 0, 0, 1]));
             }
             Answer::ServerFailure => code = 2,

@@ -27,13 +27,7 @@ impl Recording {
     pub(crate) async fn start(admins: &[&str], extra: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("trace.jsonl");
-        let mut command = covey(
-            &[
-                &["trace", "--timeout=90s", "--admin", &admins.join(",")],
-                extra,
-            ]
-            .concat(),
-        );
+        let mut command = covey(&[&["trace", "--admin", &admins.join(",")], extra].concat());
         command.arg(&file);
         let child = Child::start("covey trace", command, directory).unwrap();
         let recording = Self { child, file };

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use covey_testbed::launch::Switch;
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use crate::key_limits::{Keys, keys, secret_text};
 use crate::kit::*;
@@ -56,7 +55,7 @@ async fn overload(gateways: &[Process], seconds: u64) -> u32 {
     while Instant::now() < end {
         for gateway in gateways {
             accepted += u32::from(send(gateway).await.status().is_success());
-            sleep(PAUSE).await;
+            pace(PAUSE).await;
         }
     }
     accepted
@@ -79,9 +78,18 @@ async fn usage_converges_after_one_link_was_cut() {
     let mut accepted = overload(&gateways, if is_full() { 40 } else { 15 }).await;
     switch.heal();
     accepted += overload(&gateways, 5).await;
+    for gateway in &gateways {
+        until_metric(
+            gateway,
+            "covey_mesh_peer_linked",
+            &[],
+            (GATEWAYS - 1) as f64,
+        )
+        .await;
+    }
 
     // Let the bucket refill a little, because the header shows 0 for a debt of any size.
-    sleep(Duration::from_secs(5)).await;
+    let_run(Duration::from_secs(5)).await;
     let start = Instant::now();
     let responses = join_all(gateways.iter().map(send)).await;
     let tolerance = f64::from(REQUESTS_PER_S) * (1.0 + start.elapsed().as_secs_f64());

@@ -42,11 +42,15 @@ fn status(response: &Recorded) -> &str {
 /// Opens a session with an [`echo`] worker.
 async fn session(gateway: &TestGateway, path: &str, headers: &str) -> (TcpStream, Recorded) {
     let (mut stream, response) = open(gateway, path, headers).await;
-    assert_eq!(status(&response), "101", "{}", response.head);
+    assert_accepted(&mut stream, &response).await;
+    (stream, response)
+}
+
+async fn assert_accepted(stream: &mut TcpStream, response: &Recorded) {
+    assert_eq!(status(response), "101", "{}", response.head);
     let mut greeting = [0; 5];
     stream.read_exact(&mut greeting).await.expect("a greeting");
     assert_eq!(&greeting, b"hello");
-    (stream, response)
 }
 
 async fn assert_echoes(stream: &mut TcpStream, len: usize) {
@@ -179,13 +183,19 @@ async fn an_idle_session_neither_times_out_nor_makes_its_engine_stalled() {
     let engines = FakeWorker::fleet(&["a"]).await;
     engines[0].state().is_generating = false;
     engines[0].state().response = Some(echo());
-    let gateway = gateway_for(&engines, &["limits.first_token_timeout = '100ms'"]).await;
-    let (mut stream, _) = session(&gateway, "/v1/responses", "").await;
+    let gateway = gateway_for(&engines, &["limits.first_token_timeout = '1s'"]).await;
+    let (mut stream, response) = retry_if_late("the handshake", async || {
+        let (stream, response) = open(&gateway, "/v1/responses", "").await;
+        (status(&response) != "504").then_some((stream, response))
+    })
+    .await;
+    assert_accepted(&mut stream, &response).await;
+
     // vLLM reports a transcription that waits for audio as a request.
     engines[0].state().running = 1;
-    // A stall takes 13 probes.
+    // A stall takes 13 probes, and the timeout 10.
     until_probed(&engines[0], "/metrics", 20).await;
-    assert_eq!(metric(&gateway, "covey_worker_up", &[]).await, Some(1.0));
+    until_metric(&gateway, "covey_worker_up", &[], 1.0).await;
     assert_echoes(&mut stream, 10).await;
 }
 

@@ -277,9 +277,11 @@ mod slow {
 
         // The length of the cut is the fault, so there is no condition to wait for.
         fleet.cut_off(EU);
-        tokio::time::sleep(UNLISTED_GRACE * 3 / 2).await;
-        let shown = fleet.gateways[EU].page("/api/workers").await;
-        assert!(shown.contains("w0") && !shown.contains("w2"), "{shown}");
+        let_run(UNLISTED_GRACE * 3 / 2).await;
+        let is_hidden = |shown: &str| shown.contains("w0") && !shown.contains("w2");
+        fleet.gateways[EU]
+            .until_page("/api/workers", is_hidden)
+            .await;
 
         fleet.heal();
         fleet.until_replicated().await;

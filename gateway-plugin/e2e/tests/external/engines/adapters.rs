@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use reqwest::RequestBuilder;
 use serde_json::json;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::engine::Engine;
 use super::installation::{Installation, Options};
@@ -45,7 +45,7 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation) {
 
     let mut failures = Vec::new();
     for _ in 0..ATTEMPTS {
-        sleep(ATTEMPT_PAUSE).await;
+        pace(ATTEMPT_PAUSE).await;
         let running = engine.metric(RUNNING).await;
         let waiting = engine.metric(WAITING).await;
         let proxied = base_model_latency(&gateway_url).await;

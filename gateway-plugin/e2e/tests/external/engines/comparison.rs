@@ -121,7 +121,7 @@ struct Doctor {
 impl Doctor {
     fn run(gateway: &Process) -> Self {
         let run = |flags: &[&str]| {
-            let mut command = covey(&["doctor", "--admin", &gateway.admin, "--timeout=60s"]);
+            let mut command = covey(&["doctor", "--admin", &gateway.admin]);
             command.args(flags).output().expect("it runs")
         };
         let output = run(&[]);

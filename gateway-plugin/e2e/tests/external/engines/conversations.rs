@@ -145,7 +145,7 @@ async fn converse(
         if is_failed {
             break;
         }
-        tokio::time::sleep(PAUSE).await;
+        pace(PAUSE).await;
     }
     turns
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::engine::Engine;
 use super::fleet::{Endpoints, Fleet, Setup};
@@ -58,7 +58,7 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation) {
         assert_eq!(response.status(), 200, "{field}");
         let stream = tokio::spawn(response.bytes());
         // Let the second gateway hear of the stream.
-        sleep(Duration::from_secs(1)).await;
+        let_run(Duration::from_secs(1)).await;
 
         let mut failures = Vec::new();
         for url in fleet.urls() {
@@ -98,7 +98,7 @@ async fn converse_until_protected(gateway: &Process, key: &Secret) {
         assert_eq!(status_of(post(&url, key, &body)).await, 200);
         messages.push(json!({"role": "assistant", "content": "Yes"}));
         messages.push(json!({"role": "user", "content": "And?"}));
-        sleep(Duration::from_millis(50)).await;
+        pace(Duration::from_millis(50)).await;
     }
     panic!("the gateway does not enforce the KV budget, so this test would prove nothing");
 }

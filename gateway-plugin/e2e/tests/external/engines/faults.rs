@@ -63,7 +63,7 @@ pub(crate) async fn restart(report: &mut Report, engines: &mut [Engine], fleet: 
         parallel: 4,
     };
     let kill = async {
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        let_run(Duration::from_secs(2)).await;
         engines[1].restart();
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -162,7 +162,7 @@ async fn until_ready(engine: &mut Engine, urls: &[String]) -> Vec<Result<Turn, F
                 )
                 .await,
             );
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            pace(Duration::from_millis(500)).await;
         }
         turns
     };

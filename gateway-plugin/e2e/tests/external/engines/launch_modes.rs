@@ -25,8 +25,7 @@ pub(crate) async fn check(report: &mut Report, installation: &Installation) {
     };
     let fleet = Fleet::start(&engines, setup).await;
     let gateway = &fleet.gateways[0];
-    let run =
-        |args: &[&str]| output_of(covey(args).args(["--timeout=90s", "--admin", &gateway.admin]));
+    let run = |args: &[&str]| output_of(covey(args).args(["--admin", &gateway.admin]));
 
     let body = json!({"model": MODEL, "prompt": [1, 2, 3], "max_tokens": 4});
     assert_eq!(

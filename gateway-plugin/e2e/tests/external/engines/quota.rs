@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
 use super::engine::Engine;
 use super::installation::{Installation, Options};
@@ -238,7 +237,7 @@ impl<'a> Meter<'a> {
     }
 
     async fn read(&self) -> Reading {
-        sleep(READING_PAUSE).await;
+        pace(READING_PAUSE).await;
 
         // Listing the models costs no tokens.
         let request = client().get(self.gateway.url("/v1/models"));

@@ -104,9 +104,9 @@ impl Rounds<'_> {
                 let mut sample = send(&http, url, kind, *conversation, turn).await;
                 sample.previous_tokens = std::mem::replace(previous_tokens, sample.prompt_tokens);
                 samples.push(sample);
-                tokio::time::sleep(LOAD_PAUSE).await;
+                pace(LOAD_PAUSE).await;
             }
-            tokio::time::sleep(PAUSE).await;
+            pace(PAUSE).await;
         }
         samples
     }

@@ -85,7 +85,7 @@ async fn pass_self_checks(fleet: &Fleet) {
         };
         assert!(run(&fleet.urls(), plan).await.iter().all(Result::is_ok));
     }
-    tokio::time::sleep(super::rounds::PAUSE).await;
+    pace(super::rounds::PAUSE).await;
 }
 
 async fn compare_predictions(report: &mut Report, fleet: &Fleet) {

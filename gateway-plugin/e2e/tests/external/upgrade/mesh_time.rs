@@ -39,7 +39,7 @@ async fn meet(warm: (&Release, usize), late: (&Release, usize), offset_s: i64) -
 
     let mut gateways = start_side(&mesh, &workers, &clocks[0], warm).await;
     let mut sessions = Sessions::start(&gateways[0], "a", 10).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    let_run(Duration::from_secs(5)).await;
     gateways.extend(start_side(&mesh, &workers, &clocks[1], late).await);
 
     let bridge = mesh.add_member("bridge");

@@ -10,7 +10,6 @@ use covey_testbed::client::{Chat, Client};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use crate::kit::*;
 
@@ -174,7 +173,7 @@ impl Traffic {
             if self.is_in_service[nth].load(Ordering::SeqCst) {
                 return &self.gateways[nth];
             }
-            sleep(Duration::from_millis(10)).await;
+            pace(Duration::from_millis(10)).await;
         }
     }
 
@@ -183,14 +182,14 @@ impl Traffic {
             let mut conversation = Conversation::new(&format!("user {user}"), number);
             for _ in 0..TURNS {
                 self.send(&mut conversation).await;
-                sleep(THINK_TIME).await;
+                pace(THINK_TIME).await;
             }
         }
     }
 
     async fn monitor(self: Arc<Self>) {
         for gateway in self.gateways.iter().cycle() {
-            sleep(Duration::from_millis(50)).await;
+            pace(Duration::from_millis(50)).await;
             let url = gateway.admin_url("/mesh");
             let Ok(page) = self.client.get_text(&url, TIMEOUT).await else {
                 continue;

@@ -7,7 +7,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use super::*;
 
@@ -87,11 +86,11 @@ async fn run_attacks(listen: String, admin: String, is_over: Arc<AtomicBool>) {
     let repeat = async |attack: &Attack| loop {
         let length = attack.body.len() + attack.missing;
         let _stream = send_raw(&listen, attack.key, attack.path, &attack.body, length).await;
-        sleep(attack.hold).await;
+        pace(attack.hold).await;
     };
     let silent = async |address: &String| loop {
         let _stream = TcpStream::connect(address).await;
-        sleep(Duration::from_secs(20)).await;
+        pace(Duration::from_secs(20)).await;
     };
     let attacks = attacks();
     let requests = join_all(
@@ -106,7 +105,7 @@ async fn run_attacks(listen: String, admin: String, is_over: Arc<AtomicBool>) {
     );
     let over = async {
         while !is_over.load(Ordering::SeqCst) {
-            sleep(Duration::from_millis(50)).await;
+            pace(Duration::from_millis(50)).await;
         }
     };
     tokio::select! {
@@ -138,9 +137,9 @@ async fn p99(
     requests: u32,
     duration: Duration,
 ) -> Duration {
-    let (start, mut durations) = (tokio::time::Instant::now(), Vec::new());
+    let (start, mut durations) = (Instant::now(), Vec::new());
     for nth in 0..requests {
-        tokio::time::sleep_until(start + duration * nth / requests).await;
+        pace_until(start + duration * nth / requests).await;
         let (request, sent) = (
             gateway.chat(B, &format!("request {nth} of b ").repeat(300)),
             Instant::now(),

@@ -72,7 +72,7 @@ async fn a_request_counts_until_its_prompt_is_tokenized_also_if_its_client_has_l
         )
         .await;
         // Closing earlier could end the request before its prompt is read. The assertion holds for any time.
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        pace(std::time::Duration::from_millis(20)).await;
         // Each body takes its size, and no other one can be there at the same time.
         assert!(gateway.process.metric(MEMORY).await < 2.0 * body.len() as f64);
     }

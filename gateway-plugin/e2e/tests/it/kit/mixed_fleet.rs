@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::served::Served;
-use super::wait::{TIMEOUT, is_full, until_read};
+use super::wait::{TIMEOUT, is_full, pace, until_read};
 
 const MODELS: [&str; 3] = ["llama", "qwen", "gemma"];
 const ADAPTER: &str = "sql";
@@ -76,7 +76,7 @@ pub(crate) async fn check(title: &str, workers: &[Served], urls: &[String]) {
 
     let user = async |index: usize| {
         // Stagger the users, because a burst of new prompts would justify moving follow-ups to other workers.
-        tokio::time::sleep(START_INTERVAL * index as u32).await;
+        pace(START_INTERVAL * index as u32).await;
 
         let mut conversations = Vec::new();
         while let number @ ..CONVERSATIONS = next_conversation.fetch_add(1, Ordering::Relaxed) {
@@ -190,7 +190,7 @@ async fn converse(
             result: reply.map(|reply| (reply.engine, reply.prompt_tokens)),
         });
         messages.push(message("assistant", answer.to_owned()));
-        tokio::time::sleep(if turn == 0 {
+        pace(if turn == 0 {
             FIRST_THINK_TIME
         } else {
             THINK_TIME

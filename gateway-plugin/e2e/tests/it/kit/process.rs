@@ -32,8 +32,18 @@ pub(crate) fn binary() -> std::path::PathBuf {
     dir.join("covey")
 }
 
-/// Builds a `covey` command with an empty environment.
+/// Builds a `covey` command with an empty environment. Unless `args` set a timeout, a subcommand that queries a gateway
+/// gets a generous one, because the defaults are only a few seconds.
 pub(crate) fn covey(args: &[&str]) -> Command {
+    const QUERIES: [&str; 6] = ["diff", "doctor", "explain", "status", "trace", "workers"];
+
+    let is_query = args.first().is_some_and(|name| QUERIES.contains(name));
+    let has_timeout = args.iter().any(|arg| arg.starts_with("--timeout"));
+    let mut args = args.to_vec();
+    if is_query && !has_timeout {
+        args.insert(1, "--timeout=90s");
+    }
+
     let mut command = Command::new(binary());
     command.args(args).env_clear();
     command
@@ -257,7 +267,7 @@ pub(crate) async fn until_converged(gateways: &[&Process]) {
 
 /// Runs a `covey workers` command, asserts that it succeeds, and returns its output.
 pub(crate) fn workers_command(gateway: &Process, args: &[&str]) -> String {
-    let mut command = covey(&["workers", "--timeout=90s", "--admin", &gateway.admin]);
+    let mut command = covey(&["workers", "--admin", &gateway.admin]);
     let (code, out, err) = output_of(command.args(args));
     assert_eq!(code, Some(0), "{out}{err}");
     out
@@ -287,7 +297,7 @@ pub(crate) fn replace_file(path: &std::path::Path, text: &str) {
 
 /// Runs `covey status` against an admin address.
 pub(crate) fn status(admin: &str, extra: &[&str]) -> Output {
-    covey(&[&["status", "--timeout=90s", "--admin", admin], extra].concat())
+    covey(&[&["status", "--admin", admin], extra].concat())
         .output()
         .expect("it runs")
 }

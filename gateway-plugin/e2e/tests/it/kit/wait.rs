@@ -1,7 +1,9 @@
-//! Helpers that poll for conditions and check time bounds.
+//! Helpers that poll for conditions, and the only pauses that tests may make.
+//!
+//! A busy machine can make any step take much longer, so no assertion may depend on how soon something happens.
 
 use std::fmt::Debug;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use covey_testbed::launch::Wait;
 use covey_worker::scripted::{FakeWorker, Publisher};
@@ -41,40 +43,38 @@ pub(crate) async fn until_subscribed(publisher: &Publisher, gateways: usize) {
     until("subscriptions", || publisher.subscriptions() >= gateways).await;
 }
 
-/// Returns whether tests run at full size and enforce time bounds (`COVEY_FULL=1`), which needs an idle machine.
+/// Spaces out the actions of a simulated client, engine or network, such as requests or output tokens.
+#[expect(clippy::disallowed_methods, reason = "all other pauses call this one")]
+pub(crate) async fn pace(pause: Duration) {
+    tokio::time::sleep(pause).await;
+}
+
+/// Like [`pace`], but for actions at a fixed rate, whose delays must not add up.
+pub(crate) async fn pace_until(due: Instant) {
+    pace(due.saturating_duration_since(Instant::now())).await;
+}
+
+/// Lets the scenario run for a time that is itself the point: the length of a fault, or a period in which something
+/// must not happen. Never use it to give the product time for something. Wait for that with [`until`].
+pub(crate) async fn let_run(at_least: Duration) {
+    pace(at_least).await;
+}
+
+/// Repeats a step that has to beat one of the product's timers, which the test needs or cannot configure. `attempt`
+/// returns `None` if the timer came first. Panics if that happens every time, quoting `what`.
+pub(crate) async fn retry_if_late<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    const ATTEMPTS: usize = 5;
+
+    for _ in 0..ATTEMPTS {
+        if let Some(result) = attempt().await {
+            return result;
+        }
+        eprintln!("too late: {what}");
+    }
+    panic!("too late in all {ATTEMPTS} attempts: {what}");
+}
+
+/// Returns whether tests run at full size (`COVEY_FULL=1`), as in the `make check-…` targets that need an idle machine.
 pub(crate) fn is_full() -> bool {
     std::env::var_os("COVEY_FULL").is_some()
-}
-
-/// Checks a time bound in a [full](is_full) run. Other runs share the machine with many tests, so they only verify
-/// that `make check-times` includes the calling test. Call this on the test's own thread, not in a spawned task.
-#[track_caller]
-pub(crate) fn assert_within(took: Duration, seconds: u64) {
-    // The test harness names each thread after its test.
-    let thread = std::thread::current();
-    let test_name = thread.name().unwrap_or_default();
-    assert!(
-        is_timed_test(test_name),
-        "add {test_name} to kit/timed_tests.txt, or its time bound will never be checked"
-    );
-
-    if is_full() {
-        assert!(
-            took < Duration::from_secs(seconds),
-            "took {took:?}, but the bound is {seconds} s"
-        );
-    }
-}
-
-fn is_timed_test(test_name: &str) -> bool {
-    include_str!("timed_tests.txt")
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        .any(|filter| test_name.contains(filter))
-}
-
-#[test]
-#[should_panic(expected = "to kit/timed_tests.txt")]
-fn a_time_bound_in_an_unlisted_test_is_rejected() {
-    assert_within(Duration::ZERO, 1);
 }

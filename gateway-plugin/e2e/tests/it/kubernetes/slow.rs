@@ -10,7 +10,7 @@ use covey_crdt::keyspace::{Keyspace, Unit};
 use covey_prompt::{RequestKey, Subset};
 use covey_testbed::launch::Engine;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::cluster::{Cluster, ip};
 use super::{POOL, workers};
@@ -60,7 +60,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     // They appear.
     for nth in 21..=PODS {
         cluster.pod(nth, nth % 3 == 0);
-        sleep(Duration::from_millis(2)).await;
+        pace(Duration::from_millis(2)).await;
     }
     (1..=PODS).for_each(|nth| cluster.pod(nth, true));
     let ready = |count| {
@@ -86,7 +86,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
             }
             _ => {}
         }
-        sleep(Duration::from_millis(100)).await;
+        pace(Duration::from_millis(100)).await;
     }
     // The API server is unreachable.
     cluster.stop().await;
@@ -96,7 +96,7 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
         .await
         .expect("no panic")
         .expect("a valid configuration");
-    sleep(Duration::from_secs(outage)).await;
+    let_run(Duration::from_secs(outage)).await;
     assert_eq!(
         workers(&gateway).len(),
         usize::from(PODS),
@@ -113,13 +113,12 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     (1..=PODS / 4).for_each(|nth| cluster.pod(nth, false));
     until("they get no new requests", || ready(half + quarter)).await;
     clients.avoid(&engines[..quarter]).await;
+    until_covered(&gateway, &warm).await;
     (1..=PODS / 2).for_each(|nth| cluster.delete_pod(nth));
     until("they are not listed", || workers(&gateway).len() == half).await;
-    clients.advance(2).await;
-    until_covered(&gateway, &warm).await;
-
-    // The next step can outlast the minute for which unlisted workers keep their coverage (R5).
     clients.avoid(&engines[..half]).await;
+
+    // Unlisted workers keep their coverage only for a minute (R5), which the mesh's tests check in virtual time.
     let listed = gateway.workers();
     warm.retain(|(_, id)| listed.iter().any(|worker| worker.id() == id));
     assert_eq!(warm.len(), half);
@@ -162,7 +161,7 @@ impl Clients {
                         .expect("a response in time")
                         .expect("success");
                     answered[client].fetch_add(1, Ordering::SeqCst);
-                    sleep(Duration::from_millis(5)).await;
+                    pace(Duration::from_millis(5)).await;
                 }
             });
         }

@@ -65,16 +65,22 @@ async fn a_body_above_the_limit_gets_413_and_silent_connections_make_room() {
     )
     .await;
     let connect = |_| tokio::net::TcpStream::connect(picker.running.listen());
-    let _silent = futures_util::future::join_all((0..8).map(connect)).await;
-    let rejected = async {
+    let request = async || {
         Envoy::new(&picker)
             .await
             .request(&[b' '; 1_025], None)
             .await
     };
-    // Silent connections end by themselves after ten seconds, so two rounds of them would take twenty.
-    let rejected = tokio::time::timeout(std::time::Duration::from_secs(19), rejected).await;
-    assert_eq!(rejected, Ok(Err(413)));
+
+    // Silent connections end by themselves after ten seconds, so a later response would prove nothing.
+    let rejected = retry_if_late("the request gets a connection", async || {
+        let _silent = futures_util::future::join_all((0..8).map(connect)).await;
+        tokio::time::timeout(std::time::Duration::from_secs(9), request())
+            .await
+            .ok()
+    })
+    .await;
+    assert_eq!(rejected, Err(413));
 }
 
 #[tokio::test]

@@ -109,7 +109,7 @@ async fn errors_of_the_sidecar_eject_the_prefill_worker() {
 
         // The failing worker gets only occasional trials, so its ejection takes seconds however fast the machine is.
         if number >= 60 {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            pace(std::time::Duration::from_millis(50)).await;
         }
     }
     panic!("the prefill worker is not ejected");

@@ -20,7 +20,6 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::sleep;
 
 use crate::kit::*;
 
@@ -136,7 +135,7 @@ impl Engine {
         let position = self.activity().arrivals.len();
         let end_one = async || {
             self.completions.add_permits(1);
-            sleep(Duration::from_millis(300)).await;
+            pace(Duration::from_millis(300)).await;
             self.activity().arrivals.get(position).cloned()
         };
         let label = until_read("another request", end_one, Option::is_some).await;
@@ -194,14 +193,14 @@ impl Job {
         self.engine.activity().kv_tokens += self.prompt_tokens;
 
         let _turn = self.engine.prefill.lock().await;
-        sleep(PROMPT_TOKEN_TIME * self.uncached_tokens as u32).await;
+        pace(PROMPT_TOKEN_TIME * self.uncached_tokens as u32).await;
         self.engine.activity().prompt_tokens += self.prompt_tokens;
     }
 
     /// Generates the output, and returns the usage. The job ends before its response does, so the engine never counts
     /// a completed request for longer than the gateway.
     async fn decode(self) -> Value {
-        sleep(OUTPUT_TOKEN_TIME * self.output_tokens).await;
+        pace(OUTPUT_TOKEN_TIME * self.output_tokens).await;
         self.engine.completions.acquire().await.unwrap().forget();
         json!({"prompt_tokens": self.prompt_tokens, "completion_tokens": self.output_tokens})
     }

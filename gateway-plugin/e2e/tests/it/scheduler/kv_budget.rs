@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use super::clients::{Call, Clients, unique_message};
 use super::engine::{Capacity, Engine};
@@ -55,7 +54,7 @@ async fn converse(first_gateway: usize, output_tokens: u32, gateways: watch::Rec
 
         messages.push(json!({"role": "assistant", "content": "hi"}));
         messages.push(unique_message(12));
-        sleep(Duration::from_millis(300)).await;
+        pace(Duration::from_millis(300)).await;
     }
 }
 
@@ -81,7 +80,12 @@ mod slow {
         until("several turns", || engine.received("turn") > 100).await;
         let running = Api::clone(&gateways[0]);
         conversations.gateways.send_replace(vec![running]);
-        sleep(Duration::from_secs(2)).await;
+        let moved_at = engine.received("turn");
+        until("two more turns each", || {
+            engine.received("turn") > moved_at + 2 * 18
+        })
+        .await;
+        until_metric(&gateways[1], "covey_gateway_requests_in_flight", &[], 0.0).await;
 
         let mut newcomers = Vec::new();
         for gateway in gateways.iter().rev() {
@@ -97,17 +101,17 @@ mod slow {
             })
             .await;
         }
-        sleep(Duration::from_secs(2)).await;
+        let_run(Duration::from_secs(2)).await;
         let admitted = engine.received("new");
         assert!(admitted <= gateways.len(), "{admitted} newcomers started");
 
         for stop in 1..=6 {
             gateways[1].signal(Signal::STOP);
-            sleep(Duration::from_secs(2)).await;
+            let_run(Duration::from_secs(2)).await;
             assert_eq!(engine.received("new"), admitted, "during stop {stop}");
 
             gateways[1].signal(Signal::CONT);
-            sleep(Duration::from_secs(2)).await;
+            let_run(Duration::from_secs(2)).await;
             assert_eq!(engine.received("new"), admitted, "after stop {stop}");
         }
 

@@ -22,7 +22,7 @@ static ONE_FLEET: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// number of those that reached the worker of the previous turn.
 async fn agent(number: usize, turns: usize, gateways: &[Process]) -> (usize, usize) {
     // Agents start one after the other, because queues would affect the selection of workers otherwise.
-    tokio::time::sleep(Duration::from_millis(100) * number as u32).await;
+    pace(Duration::from_millis(100) * number as u32).await;
     let mut messages = vec![
         json!({"role": "system", "content": format!("You are agent {number}. ").repeat(1_000)}),
     ];

@@ -6,7 +6,6 @@ use std::time::Duration;
 use covey_engine::Stats;
 use covey_worker::http::ManualClock;
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use crate::kit::*;
 
@@ -80,7 +79,7 @@ impl Lockstep {
         let (mut total, mut waited) = (0_u32, 0);
         while self.sum(|stats| stats.finished) < last {
             // Gateways measure the engines in real time, so these are never faster than their settings.
-            sleep(self.step).await;
+            pace(self.step).await;
             self.until_supplied(last).await;
             waited += last - self.sum(|stats| stats.finished + stats.running as u64);
             total += 1;

@@ -71,7 +71,7 @@ async fn run(transfer: &str) {
     // A prefill worker is killed while requests run.
     let requests = (0..20).map(async |number| post(&gateway, CHAT, &prompt(100 + number, 1)).await);
     let kill = async {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        pace(std::time::Duration::from_millis(20)).await;
         engines[0].kill().unwrap();
     };
     futures_util::future::join(futures_util::future::join_all(requests), kill).await;

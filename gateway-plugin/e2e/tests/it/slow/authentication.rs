@@ -271,7 +271,7 @@ impl Traffic {
                         assert_eq!(status, 200, "{body}");
                     }
                     rounds.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                    pace(std::time::Duration::from_millis(10)).await;
                 }
             }
         });

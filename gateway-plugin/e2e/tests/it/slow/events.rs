@@ -1,5 +1,5 @@
 //! Gateways that read KV events while gateways and engines fail, with real processes. The states of gateways must be
-//! correct whatever the load of the machine. Recovery may take longer than the limits of `covey-live events`.
+//! correct whatever the load of the machine. `make check-times` limits the time that recovery takes.
 
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ fn with_fault(fault: &str, args: &[&str]) -> (Value, String) {
         "--faults",
         fault,
     ];
-    let (_, text, runs) = play(crate::kit::covey_live(&["events"]), &[&few, args].concat());
+    let (_, text, runs) = play(covey_live(&["events"]), &[&few, args].concat());
     let run = runs[0].clone();
     assert_eq!(
         (run["errors"].as_u64(), &run["recovery"]["fault"]),
@@ -31,8 +31,7 @@ fn with_fault(fault: &str, args: &[&str]) -> (Value, String) {
         run["states"]["states"].as_u64() > Some(20) && run["requests"].as_u64() > Some(5),
         "{text}"
     );
-    let recovered_ms = run["recovery"]["recovered_ms"].as_f64().expect(&text);
-    assert_within(std::time::Duration::from_millis(recovered_ms as u64), 12);
+    assert!(run["recovery"]["recovered_ms"].is_number(), "{text}");
     (run, text)
 }
 

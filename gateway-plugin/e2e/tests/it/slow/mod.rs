@@ -7,6 +7,4 @@ mod deployments;
 mod docs;
 #[cfg(feature = "full")]
 mod events;
-#[cfg(target_os = "linux")]
-mod page_cost;
 mod prometheus;

@@ -35,7 +35,7 @@ async fn an_overloaded_zone_leaves_its_neighbour_room_for_its_own_requests() {
     })
     .await;
     // However long the rest of the flood waits, it takes no more of the neighbour's capacity.
-    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let_run(std::time::Duration::from_secs(2)).await;
     assert_eq!(fleet.received(), [LIMIT, SLOTS, 0]);
 
     fleet.workers[US].set_script(respond);

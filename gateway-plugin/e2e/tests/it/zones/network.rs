@@ -16,7 +16,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::sleep;
+
+use crate::kit::pace;
 
 /// The one-way delay between two zones.
 pub(super) const DELAY: Duration = Duration::from_millis(50);
@@ -100,7 +101,7 @@ impl Network {
 
         loop {
             let length = reader.read(&mut buffer).await?;
-            sleep(DELAY).await;
+            pace(DELAY).await;
             let is_open = |cut: &Option<usize>| cut.is_none_or(|zone| !zones.contains(&zone));
             cut_zone.wait_for(is_open).await.unwrap();
 

@@ -43,7 +43,7 @@ fn publish(mut engine: Publisher) {
     tokio::spawn(async move {
         for nth in 1.. {
             engine.stored(4 * nth, 1).await;
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            pace(Duration::from_millis(200)).await;
         }
     });
 }
@@ -61,7 +61,7 @@ async fn traffic(gateways: &[Process]) {
                 .await
                 .expect("a stream");
         }
-        tokio::time::sleep(Duration::from_millis(150)).await;
+        pace(Duration::from_millis(150)).await;
     }
 }
 
@@ -170,14 +170,17 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
         .await;
 
     traffic(&gateways).await;
+    // The upper limit finds a wrong unit: the usual value is a few milliseconds. A busy moment leaves the window again.
     let quantile = "histogram_quantile(0.99, sum by (le) (rate(covey_mesh_propagation_seconds_bucket[30s]))) > 0";
-    prometheus
-        .until("propagation has a quantile", quantile, 1)
-        .await;
-    let p99 = prometheus.query(quantile).await[0].value;
-    // This finds a wrong unit: the usual value is a few milliseconds.
-    assert!(p99 > 0.0 && p99 < 1.0, "{p99}");
-    eprintln!("propagation p99 by Prometheus: {:.1} ms", p99 * 1e3);
+    let p99 = async || Some(prometheus.query(quantile).await.first()?.value);
+    let p99 = until_read("a plausible p99", p99, |p99| {
+        p99.is_some_and(|seconds| seconds < 1.0)
+    })
+    .await;
+    eprintln!(
+        "propagation p99 by Prometheus: {:.1} ms",
+        p99.unwrap() * 1e3
+    );
     prometheus
         .until(
             "the recording rule has a value",
@@ -193,8 +196,9 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
 
     all_rules_are_healthy(&prometheus).await;
     every_panel_has_data(&prometheus).await;
-    let alerts = prometheus.query("ALERTS").await;
-    assert!(alerts.is_empty(), "alerts in a healthy mesh: {alerts:?}");
+    prometheus
+        .until("a healthy mesh has no alert", "ALERTS", 0)
+        .await;
 
     gateways[2].signal(Signal::KILL);
     one_alert_names_the_killed_gateway(&prometheus).await;

@@ -18,9 +18,9 @@ async fn share(process: &Process, pages: usize, window: Duration) -> f64 {
         })
         .collect();
     // The cost of connecting is not measured.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    let_run(Duration::from_secs(1)).await;
     let before = process.metric("process_cpu_seconds_total").await;
-    tokio::time::sleep(window).await;
+    let_run(window).await;
     let used = process.metric("process_cpu_seconds_total").await - before;
     readers.iter().for_each(JoinHandle::abort);
     used / window.as_secs_f64()
@@ -32,7 +32,7 @@ async fn an_idle_page_costs_less_than_a_hundredth_of_a_core_and_twenty_less_than
     let worker = FakeWorker::start(|_| vec![chat_json("hi")]).await;
     let gateways = Process::members(&mesh, 3, &Process::settings("gateway", &[worker.url()])).await;
     let first = &gateways[0];
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    let_run(Duration::from_secs(4)).await;
     let window = Duration::from_secs(5);
     // Other processes affect the measurement, so there are three attempts.
     for nth in 1.. {
