@@ -43,61 +43,13 @@ pub(crate) enum Event {
     Start {
         node: usize,
     },
-    /// A gateway tries to connect to another one.
-    Dial {
-        one: usize,
-        other: usize,
-    },
-    /// A handshake between two replica IDs is complete.
-    Connected {
-        one: usize,
-        other: usize,
-        replica_ids: (ReplicaId, ReplicaId),
-    },
-    /// The idle timeout expires on a link that went silent at `since_us`.
-    LinkTimeout {
-        one: usize,
-        other: usize,
-        since_us: u64,
-    },
-    /// All frames of a closed link have arrived.
-    LinkClosed {
-        one: usize,
-        other: usize,
-        connection: u32,
-    },
-    /// A gateway notices that its link with a replica ID is down.
-    LinkDown {
-        node: usize,
-        replica_id: ReplicaId,
-        number: u64,
-    },
-    /// The membership service sends a report.
-    Member {
-        node: usize,
-        member: Member,
-    },
-    /// The membership service reports a replica ID as down, unless it is still in use.
-    MemberDown {
-        node: usize,
-        replica_id: ReplicaId,
-    },
-    /// A gateway learns that another process uses its replica ID, if this is still the case.
-    ReplicaIdTaken {
-        node: usize,
-        replica_id: ReplicaId,
-    },
+    Link(LinkEvent),
     /// The plan's `nth` fault is injected.
     Fault {
         nth: usize,
     },
     /// A later step of a fault. Ignored after the fault phase.
     FollowUp(FollowUp),
-    /// A send queue is checked to apply or release backpressure.
-    CheckBlocked {
-        node: usize,
-        to: usize,
-    },
     /// A permanently slow gateway stalls again. `broken` indexes the plan's defective gateways.
     Stall {
         broken: usize,
@@ -135,6 +87,45 @@ pub(crate) enum Event {
     },
     /// The fault phase ends.
     Recovery,
+}
+
+/// Something that happens to a link, or to what a gateway believes about a peer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LinkEvent {
+    /// A gateway tries to connect to another one.
+    Dial { one: usize, other: usize },
+    /// A handshake between two replica IDs is complete.
+    Connected {
+        one: usize,
+        other: usize,
+        replica_ids: (ReplicaId, ReplicaId),
+    },
+    /// The idle timeout expires on a link that went silent at `since_us`.
+    LinkTimeout {
+        one: usize,
+        other: usize,
+        since_us: u64,
+    },
+    /// All frames of a closed link have arrived.
+    LinkClosed {
+        one: usize,
+        other: usize,
+        connection: u32,
+    },
+    /// A gateway notices that its link with a replica ID is down.
+    LinkDown {
+        node: usize,
+        replica_id: ReplicaId,
+        number: u64,
+    },
+    /// The membership service sends a report.
+    Member { node: usize, member: Member },
+    /// The membership service reports a replica ID as down, unless it is still in use.
+    MemberDown { node: usize, replica_id: ReplicaId },
+    /// A gateway learns that another process uses its replica ID, if this is still the case.
+    ReplicaIdTaken { node: usize, replica_id: ReplicaId },
+    /// A send queue is checked to apply or release backpressure.
+    CheckBlocked { node: usize, to: usize },
 }
 
 /// A later step of a fault, such as healing a partition or restarting a stopped gateway.
@@ -212,19 +203,21 @@ impl Event {
             Self::Deliver { route, .. } => Some(route.to),
             Self::Timer { node }
             | Self::Start { node }
-            | Self::Dial { one: node, .. }
-            | Self::Connected { one: node, .. }
-            | Self::LinkTimeout { one: node, .. }
-            | Self::LinkClosed { one: node, .. }
-            | Self::LinkDown { node, .. }
-            | Self::MemberDown { node, .. }
-            | Self::ReplicaIdTaken { node, .. }
-            | Self::Member { node, .. }
-            | Self::CheckBlocked { node, .. }
             | Self::Resume { node }
             | Self::Save { node }
             | Self::Probe { node }
             | Self::Load { node } => Some(*node),
+            Self::Link(
+                LinkEvent::Dial { one: node, .. }
+                | LinkEvent::Connected { one: node, .. }
+                | LinkEvent::LinkTimeout { one: node, .. }
+                | LinkEvent::LinkClosed { one: node, .. }
+                | LinkEvent::LinkDown { node, .. }
+                | LinkEvent::MemberDown { node, .. }
+                | LinkEvent::ReplicaIdTaken { node, .. }
+                | LinkEvent::Member { node, .. }
+                | LinkEvent::CheckBlocked { node, .. },
+            ) => Some(*node),
             Self::Stall { broken } => Some(plan.broken[*broken].node),
             Self::ProbeReply(reply) => Some(reply.node),
             Self::Subscriber(event) => Some(event.node),
@@ -267,6 +260,7 @@ impl Event {
                     | kind
                     | 1 << 60)
             }
+            Self::Link(event) => xxh3_64_with_seed(format!("{event:?}").as_bytes(), mix(0)),
             _ => xxh3_64_with_seed(format!("{self:?}").as_bytes(), mix(0)),
         }
     }
@@ -275,6 +269,12 @@ impl Event {
 impl From<FollowUp> for Event {
     fn from(next: FollowUp) -> Self {
         Self::FollowUp(next)
+    }
+}
+
+impl From<LinkEvent> for Event {
+    fn from(event: LinkEvent) -> Self {
+        Self::Link(event)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Describes simulation events for the optional tracer, which records them for debugging.
 
 use super::event::Event;
+use super::hosts::Host;
+use super::meters::MeshMeter;
 use super::timeline::Timeline;
 use crate::check::trace::{Step, node_name};
 use crate::network::Frame;
@@ -31,6 +33,7 @@ pub(super) fn describe(
             )
         }
         Event::Fault { nth } => (cause, format!("{:?}", timeline.plan.events[*nth].fault)),
+        Event::Link(event) => (cause, format!("{event:?}")),
         Event::Subscriber(_) => (
             cause,
             format!("{:.SUBSCRIBER_CHARS_MAX$}", format!("{event:?}")),
@@ -51,4 +54,12 @@ pub(super) fn describe(
         is_frame: frame.is_some(),
         mesh_events: Vec::new(),
     }
+}
+
+/// Adds the results of an executed event to its description.
+pub(super) fn complete(mut step: Step, hosts: &[Host], meter: &mut MeshMeter) -> Step {
+    let node = step.node.and_then(|index| hosts[index].node.as_ref());
+    step.digest = node.map(|node| node.replica().digest());
+    step.mesh_events = meter.traced_events.replace(Vec::new()).unwrap_or_default();
+    step
 }

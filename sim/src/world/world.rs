@@ -79,30 +79,33 @@ impl World {
             plan.feeds.get_or_insert(FeedPlan::RELIABLE);
         }
 
-        let fleet = Fleet::new(&plan);
+        let mut fleet = Fleet::new(&plan);
+        let mut mesh = Mesh::new(&plan);
+        mesh.meter.traced_events = options.tracer.is_some().then(Vec::new);
+        let mut random_traffic = RandomTraffic::new(&plan);
+        let mut timeline = Timeline::new(plan, purpose, phase, options.checks);
+        schedule_opening(
+            &mut timeline,
+            &mut fleet,
+            &mut mesh.links,
+            &mut random_traffic,
+        );
+
+        let plan = &timeline.plan;
+        let serving = plan.serving.as_ref();
         let autoscaler = serving.and_then(|serving| serving.autoscaler);
         let mut world = Self {
-            mesh: Mesh::new(&plan),
-            service: serving.map(|serving| Service::new(&plan, serving, &fleet)),
+            service: serving.map(|serving| Service::new(plan, serving, &fleet)),
             autoscaler: autoscaler.map(|autoscaler| Autoscaler::new(autoscaler, plan.workers)),
             feeds: plan.feeds.map(|feeds| Feeds::new(plan.seed, feeds)),
-            random_traffic: RandomTraffic::new(&plan),
-            request_checkers: RequestCheckers::new(&plan),
-            timeline: Timeline::new(plan, purpose, phase, options.checks),
-            fleet,
-            options,
-            trace: 0,
-        };
-        world.mesh.meter.traced_events = world.options.tracer.is_some().then(Vec::new);
-
-        let Self {
+            request_checkers: RequestCheckers::new(plan),
             timeline,
             fleet,
             mesh,
             random_traffic,
-            ..
-        } = &mut world;
-        schedule_opening(timeline, fleet, &mut mesh.links, random_traffic);
+            options,
+            trace: 0,
+        };
         world.lifecycle().begin();
         if purpose == Purpose::ProtocolTest {
             world.schedule_checks();
@@ -142,68 +145,26 @@ impl World {
             subscriptions.run_tasks();
         }
 
-        if let (Some(mut step), Some(tracer)) = (step, &mut self.options.tracer) {
-            let node = step
-                .node
-                .and_then(|index| self.mesh.hosts[index].node.as_ref());
-            step.digest = node.map(|node| node.replica().digest());
-            step.mesh_events = self
-                .mesh
-                .meter
-                .traced_events
-                .replace(Vec::new())
-                .unwrap_or_default();
-            tracer.step(step);
+        if let (Some(step), Some(tracer)) = (step, &mut self.options.tracer) {
+            tracer.step(traced::complete(
+                step,
+                &self.mesh.hosts,
+                &mut self.mesh.meter,
+            ));
         }
         self.timeline.violations.is_empty() && !self.timeline.is_done()
     }
 
     fn dispatch(&mut self, event: Event) {
-        let Self {
-            timeline,
-            fleet,
-            mesh,
-            ..
-        } = self;
+        let (timeline, fleet, mesh) = (&mut self.timeline, &mut self.fleet, &mut self.mesh);
         match event {
             Event::Timer { node } => {
                 mesh.hosts[node].timer_us = None;
                 mesh.handle(timeline, node, Input::Elapsed);
             }
-            Event::Member { node, member } => mesh.handle(timeline, node, Input::Member(member)),
             Event::Save { node } => mesh.hosts[node].continue_save(timeline),
-
-            Event::Dial { one, other } => mesh.links.dial(timeline, &mesh.hosts, one, other),
-            Event::LinkTimeout {
-                one,
-                other,
-                since_us,
-            } => mesh.links.on_timeout(timeline, one, other, since_us),
-            Event::LinkClosed {
-                one,
-                other,
-                connection,
-            } => mesh.links.on_closed(timeline, one, other, connection),
             Event::Deliver { route, .. } => Transport { timeline, mesh }.deliver(route),
-            Event::Connected {
-                one,
-                other,
-                replica_ids,
-            } => Transport { timeline, mesh }.connect(one, other, replica_ids),
-            Event::LinkDown {
-                node,
-                replica_id,
-                number,
-            } => Transport { timeline, mesh }.notice_down(node, replica_id, number),
-            Event::MemberDown { node, replica_id } => {
-                Transport { timeline, mesh }.notice_gone(node, replica_id)
-            }
-            Event::ReplicaIdTaken { node, replica_id } => {
-                Transport { timeline, mesh }.notice_taken(node, replica_id)
-            }
-            Event::CheckBlocked { node, to } => {
-                Transport { timeline, mesh }.check_blocked(node, to)
-            }
+            Event::Link(event) => Transport { timeline, mesh }.handle(event),
 
             Event::Probe { node } => Discovery::new(timeline, fleet, mesh).probe_round(node),
             Event::ProbeReply(reply) => Discovery::new(timeline, fleet, mesh).deliver(*reply),
@@ -345,11 +306,8 @@ impl World {
             if let Some(service) = self.service.as_ref().filter(|service| !service.is_idle()) {
                 // Requests in flight still change the replicated state, so the deadline waits until they finish.
                 checkers.deadline.bound_ms += CHECK_US / 1_000;
-                findings.add(
-                    self.request_checkers
-                        .audit
-                        .check_progress(self.timeline.now_us, service),
-                );
+                let audit = &mut self.request_checkers.audit;
+                findings.add(audit.check_progress(self.timeline.now_us, service));
             } else {
                 findings.add(checkers.check_recovery(scene));
             }

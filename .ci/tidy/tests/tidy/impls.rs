@@ -6,8 +6,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-const FILES_MAX: usize = 3;
-
 fn is_name_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
@@ -72,8 +70,8 @@ fn closest<'a>(definitions: &[&'a str], file: &str) -> Option<&'a str> {
     })
 }
 
-/// Returns each type that has inherent `impl` blocks in more than [`FILES_MAX`] files, with those files.
-pub(crate) fn scattered(sources: &[(String, String)]) -> Vec<String> {
+/// Returns each type that has inherent `impl` blocks in more than `files_max` files, with those files.
+pub(crate) fn scattered(sources: &[(String, String)], files_max: usize) -> Vec<String> {
     let mut definitions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (file, text) in sources {
         for name in text.lines().filter_map(defined_type) {
@@ -98,7 +96,7 @@ pub(crate) fn scattered(sources: &[(String, String)]) -> Vec<String> {
 
     files_by_type
         .into_iter()
-        .filter(|(_, files)| files.len() > FILES_MAX)
+        .filter(|(_, files)| files.len() > files_max)
         .map(|((name, _), files)| format!("{name}: {}", Vec::from_iter(files).join(", ")))
         .collect()
 }
@@ -122,9 +120,9 @@ fn a_fourth_file_is_found_but_traits_and_namesakes_do_not_count() {
     ];
     let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned()));
 
-    assert_eq!(scattered(&sources[..6]), [""; 0]);
+    assert_eq!(scattered(&sources[..6], 3), [""; 0]);
     assert_eq!(
-        scattered(&sources),
+        scattered(&sources, 3),
         ["A: p/src/a.rs, p/src/a/b.rs, p/src/c.rs, p/src/d.rs"]
     );
 }

@@ -130,11 +130,11 @@ fn read_modules(sources: &[(String, String)]) -> BTreeMap<ItemPath<'_>, Module<'
     modules
 }
 
-/// Returns the imports in `package` that do not point to a lower layer, and the modules without a layer. `layers` lists
-/// the top-level modules, from the highest layer down.
+/// Returns the imports between the modules in `parent` that do not point to a lower layer, and the modules without a layer.
+/// `parent` is a package, which may be followed by one of its modules. `layers` lists the modules, from the highest layer down.
 pub(crate) fn upward(
     sources: &[(String, String)],
-    package: &str,
+    parent: &[&str],
     layers: &[Vec<&str>],
 ) -> Vec<String> {
     let depth = |name: &str| layers.iter().position(|layer| layer.contains(&name));
@@ -142,9 +142,8 @@ pub(crate) fn upward(
 
     let mut wrong = BTreeSet::new();
     for (from, module) in &modules {
-        let importer = match from[..] {
-            [folder, importer, ..] if folder == package => importer,
-            _ => continue,
+        let Some(&[importer, ..]) = from.strip_prefix(parent) else {
+            continue;
         };
         if depth(importer).is_none() {
             wrong.insert(format!("{importer} has no layer"));
@@ -153,7 +152,10 @@ pub(crate) fn upward(
         // A re-export is a dependency too.
         for path in module.used.iter().chain(&module.declared) {
             let to = resolve(&modules, from, path);
-            let imported = to.get(1).copied().unwrap_or("the crate root");
+            let Some(inside) = to.strip_prefix(parent) else {
+                continue;
+            };
+            let imported = inside.first().copied().unwrap_or("the crate root");
             if imported != importer && depth(imported) <= depth(importer) {
                 wrong.insert(format!("{} imports {imported}", module.file));
             }
@@ -207,7 +209,7 @@ fn an_upward_import_is_found_even_through_the_crate_root() {
     ];
     let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned()));
     assert_eq!(
-        upward(&sources, "p", &[vec!["top"], vec!["left", "right"]]),
+        upward(&sources, &["p"], &[vec!["top"], vec!["left", "right"]]),
         [
             "p/src/left/mod.rs imports right",
             "p/src/right.rs imports top",

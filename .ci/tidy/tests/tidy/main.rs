@@ -120,16 +120,21 @@ fn no_files_import_each_other() {
 #[test]
 fn no_type_is_spread_over_more_than_three_files() {
     assert_none(
-        &impls::scattered(&sources()),
+        &impls::scattered(&sources(), 3),
         "types with `impl` blocks in more than three files; give a part its own type, or merge the files",
     );
 }
 
 /// Checks the imports of the package in `folder` against the diagram under "Layers" in its README.
 fn assert_layered(folder: &str) {
-    let readme = root().join(folder).join("README.md");
+    assert_follows_diagram(&[folder], "## Layers");
+}
+
+/// Checks the imports in a package, or in one of its modules, against the diagram under `heading` in the package's README.
+fn assert_follows_diagram(parent: &[&str], heading: &str) {
+    let readme = root().join(parent[0]).join("README.md");
     let page = fs::read_to_string(readme).expect("the package has a README");
-    let (_, section) = page.split_once("## Layers").expect("the section exists");
+    let (_, section) = page.split_once(heading).expect("the section exists");
     let diagram = section
         .split("```")
         .nth(1)
@@ -143,7 +148,7 @@ fn assert_layered(folder: &str) {
         .map(|names| names.split(", ").collect())
         .collect();
     assert_none(
-        &imports::upward(&sources(), folder, &layers),
+        &imports::upward(&sources(), parent, &layers),
         "imports against the layers in the package's README; pass the parts that a function needs, or move the shared type down",
     );
 }
@@ -161,6 +166,48 @@ fn the_protocol_imports_only_downwards() {
 #[test]
 fn the_driver_imports_only_downwards() {
     assert_layered("mesh/net");
+}
+
+#[test]
+fn the_simulator_imports_only_downwards() {
+    assert_layered("sim");
+    assert_follows_diagram(&["sim", "world"], "## Inside `world`");
+}
+
+fn sources_in(folders: &[&str]) -> Vec<(String, String)> {
+    let mut found = sources();
+    found.retain(|(path, _)| folders.iter().any(|folder| path.starts_with(folder)));
+    assert!(!found.is_empty(), "{folders:?} should exist");
+    found
+}
+
+/// A method call needs no import, so a type in several files could hide a cycle of calls between them.
+#[test]
+fn each_type_of_the_simulated_world_is_in_one_file() {
+    let scattered = impls::scattered(&sources_in(&["sim/src/world/"]), 1);
+    assert_none(&scattered, "types of `world` with methods in several files");
+}
+
+#[test]
+fn checkers_and_meters_cannot_change_the_simulated_world() {
+    let parts = [
+        "World", "Timeline", "Plan", "Mesh", "Host", "Node", "Router", "Links", "Network", "Fleet",
+        "Engines", "Feeds", "Service", "Clients", "InFlight",
+    ];
+    let observers = sources_in(&["sim/src/world/checkers/", "sim/src/world/meters/"]);
+
+    let wrong = lines_where(&observers, |line| {
+        line.split("mut ").skip(1).any(|borrowed| {
+            let mut words = borrowed.split(|c: char| !c.is_alphanumeric());
+            words
+                .find(|word| !word.is_empty())
+                .is_some_and(|name| parts.contains(&name))
+        })
+    });
+    assert_none(
+        &wrong,
+        "observers that can change what they observe; return findings instead",
+    );
 }
 
 #[test]
@@ -241,10 +288,10 @@ fn every_invariant_is_cited_by_its_checker() {
     }
     // Convergence is a property of a whole run, not of one moment. The simulated world reports it.
     let reports = |number: &u32| {
-        let report = format!("violation(\"I{number}\"");
+        let report = format!("Violation::new(\"I{number}\"");
         sources()
             .iter()
-            .any(|(path, text)| path.starts_with("sim/src/") && text.contains(&report))
+            .any(|(path, text)| path.starts_with("sim/src/world/") && text.contains(&report))
     };
     cited.extend(INVARIANTS.iter().filter(|number| reports(number)));
     assert_none(

@@ -12,7 +12,7 @@ use super::mesh::Mesh;
 use super::processes;
 use crate::scenario::{Broken, Cut, Defect, Fault, PathFault, has_node};
 use crate::world::checkers::check_reset;
-use crate::world::event::{Event, FollowUp};
+use crate::world::event::{Event, FollowUp, LinkEvent};
 use crate::world::links::CLOSE_US;
 use crate::world::signal::FeedSignal;
 use crate::world::timeline::Timeline;
@@ -590,7 +590,7 @@ impl Faults<'_> {
                 .member_delay_us(self.timeline, for_us, for_us);
             let member = Member::Up(replica_id);
             self.timeline
-                .after(delay_us, Event::Member { node, member });
+                .after(delay_us, LinkEvent::Member { node, member });
         }
     }
 

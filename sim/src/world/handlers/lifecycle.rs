@@ -20,7 +20,7 @@ use super::transport::Transport;
 use super::{processes, routers};
 use crate::scenario::{Defect, Fault};
 use crate::world::checkers::RequestCheckers;
-use crate::world::event::{Event, FollowUp};
+use crate::world::event::{Event, FollowUp, LinkEvent};
 use crate::world::hosts::{Host, Shutdown, Stage};
 use crate::world::signal::{FeedSignal, Signal};
 use crate::world::timeline::{Phase, Timeline};
@@ -294,7 +294,7 @@ impl Lifecycle<'_> {
         if let Some(replica_id) = self.mesh.hosts[gateway].replica_id()
             && self.mesh.links.users(replica_id).next() != Some(gateway)
         {
-            let taken = Event::ReplicaIdTaken {
+            let taken = LinkEvent::ReplicaIdTaken {
                 node: gateway,
                 replica_id,
             };

@@ -6,7 +6,7 @@ use covey_mesh::input::{Input, Link, Member};
 
 use super::mesh::Mesh;
 use crate::network::Route;
-use crate::world::event::Event;
+use crate::world::event::LinkEvent;
 use crate::world::timeline::Timeline;
 
 /// Once a working link is this old, a new connection with the same replica ID can no longer replace it.
@@ -19,6 +19,51 @@ pub(crate) struct Transport<'a> {
 }
 
 impl Transport<'_> {
+    /// Passes an event to the links, or to the node that it concerns.
+    pub(crate) fn handle(&mut self, event: LinkEvent) {
+        let Mesh { hosts, links, .. } = self.mesh;
+        match event {
+            LinkEvent::Dial { one, other } => links.dial(self.timeline, hosts, one, other),
+            LinkEvent::Connected {
+                one,
+                other,
+                replica_ids,
+            } => self.connect(one, other, replica_ids),
+            LinkEvent::LinkTimeout {
+                one,
+                other,
+                since_us,
+            } => links.on_timeout(self.timeline, one, other, since_us),
+            LinkEvent::LinkClosed {
+                one,
+                other,
+                connection,
+            } => links.on_closed(self.timeline, one, other, connection),
+            LinkEvent::LinkDown {
+                node,
+                replica_id,
+                number,
+            } => {
+                // A later connection may have superseded the notification.
+                if links.half_open[node].get(&replica_id) == Some(&number) {
+                    self.report_down(node, replica_id);
+                }
+            }
+            LinkEvent::Member { node, member } => self.input(node, Input::Member(member)),
+            LinkEvent::MemberDown { node, replica_id } => {
+                if links.users(replica_id).count() == 0 {
+                    self.input(node, Input::Member(Member::Down(replica_id)));
+                }
+            }
+            LinkEvent::ReplicaIdTaken { node, replica_id } => {
+                if links.users(replica_id).count() > 1 {
+                    self.input(node, Input::ReplicaIdTaken);
+                }
+            }
+            LinkEvent::CheckBlocked { node, to } => self.check_blocked(node, to),
+        }
+    }
+
     /// Delivers a route's next frame, if it can get through.
     pub(crate) fn deliver(&mut self, route: Route) {
         let Mesh {
@@ -48,16 +93,11 @@ impl Transport<'_> {
             from: frame.sender,
             bytes: frame.bytes,
         };
-        self.mesh.handle(self.timeline, to, received);
+        self.input(to, received);
     }
 
     /// Completes a handshake, provided that the same two processes are still running and can reach each other.
-    pub(crate) fn connect(
-        &mut self,
-        one: usize,
-        other: usize,
-        replica_ids: (ReplicaId, ReplicaId),
-    ) {
+    fn connect(&mut self, one: usize, other: usize, replica_ids: (ReplicaId, ReplicaId)) {
         let (one_id, other_id) = replica_ids;
         let is_possible = |mesh: &Mesh| {
             mesh.links.can_connect(&mesh.hosts[one], &mesh.hosts[other]) == Some(replica_ids)
@@ -103,19 +143,12 @@ impl Transport<'_> {
 
         let age_us = self.timeline.now_us - links.network.connected_us(gateway, incumbent);
         if age_us >= SETTLED_US && links.network.silent_since_us(gateway, incumbent).is_none() {
-            self.mesh.handle(self.timeline, peer, Input::ReplicaIdTaken);
+            self.input(peer, Input::ReplicaIdTaken);
             return false;
         }
 
         links.break_link(self.timeline, gateway, incumbent, 0);
         true
-    }
-
-    /// Delivers a link-down notification, unless it was superseded.
-    pub(crate) fn notice_down(&mut self, gateway: usize, peer: ReplicaId, number: u64) {
-        if self.mesh.links.half_open[gateway].get(&peer) == Some(&number) {
-            self.report_down(gateway, peer);
-        }
     }
 
     fn report_down(&mut self, gateway: usize, peer: ReplicaId) {
@@ -124,25 +157,9 @@ impl Transport<'_> {
         self.report(gateway, Link::Down(peer));
     }
 
-    /// Tells a gateway that a replica ID is gone, unless it is still in use.
-    pub(crate) fn notice_gone(&mut self, gateway: usize, replica_id: ReplicaId) {
-        if self.mesh.links.users(replica_id).count() == 0 {
-            let down = Input::Member(Member::Down(replica_id));
-            self.mesh.handle(self.timeline, gateway, down);
-        }
-    }
-
-    /// Tells a gateway that another process is using its replica ID, if the conflict still exists.
-    pub(crate) fn notice_taken(&mut self, gateway: usize, replica_id: ReplicaId) {
-        if self.mesh.links.users(replica_id).count() > 1 {
-            self.mesh
-                .handle(self.timeline, gateway, Input::ReplicaIdTaken);
-        }
-    }
-
     /// Tells a node to stop pushing updates to a peer whose send queue is nearly full. Reschedules itself until the
     /// queue has drained, and then unblocks the node.
-    pub(crate) fn check_blocked(&mut self, node: usize, to: usize) {
+    fn check_blocked(&mut self, node: usize, to: usize) {
         let links = &mut self.mesh.links;
         let is_blocked = links.network.is_up(node, to) && links.network.is_blocked(node, to);
         let Some(peer) = links.replica_ids[to].filter(|_| is_blocked) else {
@@ -157,7 +174,7 @@ impl Transport<'_> {
         let links = &mut self.mesh.links;
         if let Err(wait_us) = links.network.unblock(node, to, self.timeline.now_us) {
             self.timeline
-                .after(wait_us, Event::CheckBlocked { node, to });
+                .after(wait_us, LinkEvent::CheckBlocked { node, to });
         } else if links.blocked[node].remove(&peer) {
             self.report_writable(node, peer);
         }
@@ -176,6 +193,10 @@ impl Transport<'_> {
     }
 
     fn report(&mut self, gateway: usize, link: Link) {
-        self.mesh.handle(self.timeline, gateway, Input::Link(link));
+        self.input(gateway, Input::Link(link));
+    }
+
+    fn input(&mut self, gateway: usize, input: Input) {
+        self.mesh.handle(self.timeline, gateway, input);
     }
 }

@@ -17,7 +17,7 @@ use covey_mesh::class::Class;
 use covey_mesh::input::Member;
 use covey_mesh::limits::WIRE_VERSION;
 
-use super::event::Event;
+use super::event::{Event, LinkEvent};
 use super::hosts::Host;
 use super::timeline::Timeline;
 use crate::kernel::Random;
@@ -98,7 +98,7 @@ impl Links {
         for one in 0..other {
             timeline.at(
                 self.random.between(20_000, 200_000),
-                Event::Dial { one, other },
+                LinkEvent::Dial { one, other },
             );
         }
     }
@@ -116,13 +116,13 @@ impl Links {
 
         let (ms_min, ms_max) = timeline.plan.links.redial_ms;
         let redial_us = self.random.between(ms_min * 1_000, ms_max * 1_000);
-        timeline.after(redial_us, Event::Dial { one, other });
+        timeline.after(redial_us, LinkEvent::Dial { one, other });
 
         let flights = timeline.plan.links.handshake_delays;
         if let Some(replica_ids) = self.can_connect(&hosts[one], &hosts[other])
             && let Some(handshake_us) = self.network.handshake_us(one, other, flights)
         {
-            let connected = Event::Connected {
+            let connected = LinkEvent::Connected {
                 one,
                 other,
                 replica_ids,
@@ -190,7 +190,7 @@ impl Links {
                 is_blocked,
             } => {
                 if is_blocked {
-                    timeline.after(0, Event::CheckBlocked { node: from, to });
+                    timeline.after(0, LinkEvent::CheckBlocked { node: from, to });
                 }
                 if let Some(at_us) = deliver_us {
                     timeline.at(at_us, self.delivery(route));
@@ -253,7 +253,7 @@ impl Links {
 
                 let is_silent = !self.is_passable(&hosts[one], &hosts[other]);
                 if self.network.set_silent(one, other, is_silent, since_us) {
-                    let timeout = Event::LinkTimeout {
+                    let timeout = LinkEvent::LinkTimeout {
                         one,
                         other,
                         since_us,
@@ -290,7 +290,7 @@ impl Links {
 
         let last_arrival_us = self.network.close(one, other).unwrap_or(0);
         let connection = self.network.connection(one, other);
-        let closed = Event::LinkClosed {
+        let closed = LinkEvent::LinkClosed {
             one,
             other,
             connection,
@@ -373,7 +373,7 @@ impl Links {
         // Tag the notification with the current event number, so that it cannot affect a later connection.
         let number = timeline.events;
         self.half_open[node].insert(replica_id, number);
-        let down = Event::LinkDown {
+        let down = LinkEvent::LinkDown {
             node,
             replica_id,
             number,
@@ -390,7 +390,7 @@ impl Links {
     ) {
         let member = Member::Up(replica_id);
         let delay_us = self.member_delay_us(timeline, 100_000, 600_000);
-        timeline.after(delay_us, Event::Member { node, member });
+        timeline.after(delay_us, LinkEvent::Member { node, member });
     }
 
     /// Tells `node` that a replica ID is gone, after a failure detection delay of 0.8 to 2 s.
@@ -401,7 +401,7 @@ impl Links {
         replica_id: ReplicaId,
     ) {
         let delay_us = self.member_delay_us(timeline, 800_000, 2_000_000);
-        timeline.after(delay_us, Event::MemberDown { node, replica_id });
+        timeline.after(delay_us, LinkEvent::MemberDown { node, replica_id });
     }
 
     /// Sends every gateway accurate membership reports, to override any false ones from the fault phase.
