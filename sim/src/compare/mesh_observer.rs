@@ -205,6 +205,8 @@ impl MeshObserver {
             return None;
         }
 
+        let propagation = world.mesh.meter.propagation.as_ref()?;
+        let period = |window_us: &Range<u64>| self.period(world, propagation, window_us);
         let (end_us, at_end) = self.end.as_ref()?;
         let first_fault_us = self
             .faults
@@ -225,13 +227,9 @@ impl MeshObserver {
             .unwrap_or_else(|| world.wire_bytes().total());
 
         Some(MeshResults {
-            whole: self.period(world, &(self.start_us..*end_us)),
-            before_faults: self.period(world, &(self.start_us..first_fault_us)),
-            faults: self
-                .faults
-                .iter()
-                .map(|(fault, _)| self.period(world, fault))
-                .collect(),
+            whole: period(&(self.start_us..*end_us)),
+            before_faults: period(&(self.start_us..first_fault_us)),
+            faults: self.faults.iter().map(|(fault, _)| period(fault)).collect(),
             has_converged: obstacle.is_none(),
             divergence: obstacle.map(|obstacle| obstacle.to_string()),
             converge_s: at_end.time_s.ok().or(checked_s),
@@ -242,17 +240,19 @@ impl MeshObserver {
         })
     }
 
-    fn period(&self, world: &World, window_us: &Range<u64>) -> MeshPeriod {
+    fn period(
+        &self,
+        world: &World,
+        propagation: &Propagation,
+        window_us: &Range<u64>,
+    ) -> MeshPeriod {
         let start = self.boundaries[&window_us.start];
         let end = self.boundaries[&window_us.end];
 
         let seconds = (end.at_us - start.at_us).max(1) as f64 / 1e6;
         let gateway_seconds = seconds * world.plan().nodes as f64;
-        let propagation = world.mesh.meter.propagation.as_ref();
         MeshPeriod::new(
-            &propagation
-                .expect("propagation should be measured")
-                .delays(&(start.at_us..end.at_us)),
+            &propagation.delays(&(start.at_us..end.at_us)),
             end.sent.per_second_since(&start.sent, gateway_seconds),
             (end.saturated_us - start.saturated_us) as f64 / 1e6 / seconds,
         )

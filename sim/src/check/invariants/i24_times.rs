@@ -100,6 +100,7 @@ impl Times {
             has_file: true,
             first_shared_us: Some(0),
         });
+        self.restored.insert(gateway);
         self.begin_tenure(now_us, gateway);
     }
 

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! lifecycle                                                   starts and stops processes
-//! faults  autoscaling  requests  routers  subscriptions  random_traffic
-//! discovery  processes  transport
+//! faults  autoscaling  requests  routers  subscriptions  opening
+//! discovery  processes  transport  random_traffic  action
 //! mesh                                                        runs the nodes
 //! ```
 

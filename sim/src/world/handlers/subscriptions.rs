@@ -9,7 +9,7 @@ use covey_crdt::change::FeedView;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_events::Event as KvEvent;
-use covey_events::subscriber::{Batch, Input, Output, Subscriber, SubscriberConfig};
+use covey_events::subscriber::{Input, Output, Subscriber, SubscriberConfig};
 use covey_mesh::input::Local;
 use covey_mesh::output::FeedCommand;
 use covey_mesh::subscriber::{FeedReport, Role};
@@ -22,7 +22,7 @@ use crate::world::event::Event;
 use crate::world::hosts::Subscription;
 use crate::world::signal::{FeedSignal, SubscriberSignal};
 use crate::world::timeline::Timeline;
-use crate::world::workers::{Feeds, Fleet};
+use crate::world::workers::{Feeds, Fleet, Published};
 
 /// The minimum time to establish a subscription.
 const CONNECT_US_MIN: u64 = 2_000;
@@ -52,7 +52,7 @@ impl Subscriptions<'_> {
     pub(crate) fn generate(&mut self, worker: usize) {
         if !self.timeline.is_recovering() {
             let (batch, gap_us) = self.feeds.generate(&self.fleet.ids.get(worker));
-            self.publish(worker, &batch);
+            self.publish(worker, batch);
             self.timeline.after(gap_us, Event::Engine { worker });
         }
     }
@@ -67,11 +67,12 @@ impl Subscriptions<'_> {
         let batch = self
             .feeds
             .record(&self.fleet.ids.get(worker), events, blocks);
-        self.publish(worker, &batch);
+        self.publish(worker, batch);
     }
 
     /// Sends a batch to a worker's connected subscribers, with random loss, duplication and delay. Messages keep their order.
-    fn publish(&mut self, worker: usize, batch: &Batch) {
+    fn publish(&mut self, worker: usize, (seq, events): Published) {
+        let id = self.fleet.ids.get(worker);
         let now_us = self.timeline.now_us;
         for host in &mut self.mesh.hosts {
             if !host
@@ -92,12 +93,8 @@ impl Subscriptions<'_> {
                 *last_us = (sent_us + delay_us).max(*last_us + 1);
 
                 let delay_us = *last_us - now_us;
-                host.signal(
-                    self.timeline,
-                    worker,
-                    delay_us,
-                    FeedSignal::Message(Box::new(batch.clone())),
-                );
+                let message = FeedSignal::Message(self.feeds.batch(&id, seq, &events));
+                host.signal(self.timeline, worker, delay_us, message);
             }
         }
     }

@@ -4,6 +4,7 @@
 //! missing batches from a bounded buffer. Sockets are replaced by random delays and losses.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use covey_crdt::id::WorkerId;
 use covey_events::Event as KvEvent;
@@ -18,6 +19,9 @@ use crate::world::signal::FeedSignal;
 
 /// The interval between the messages of a replay.
 const REPLAY_GAP_US: u64 = 50;
+
+/// A batch's sequence number and events.
+pub(crate) type Published = (u64, Arc<Vec<KvEvent>>);
 
 /// All publishers of KV events.
 pub(crate) struct Feeds {
@@ -75,12 +79,12 @@ impl Feeds {
     }
 
     /// Generates a batch of random cache activity, and returns it with the time until the next one.
-    pub(crate) fn generate(&mut self, worker: &WorkerId) -> (Box<Batch>, u64) {
+    pub(crate) fn generate(&mut self, worker: &WorkerId) -> (Published, u64) {
         let mean_gap_us = self.plan.batch_ms * 1_000;
         let gap_us = mean_gap_us / 2 + self.activity_random.below(mean_gap_us + 1);
 
-        let (seq, events) = current(&mut self.processes, worker).step(&mut self.activity_random);
-        (self.batch(worker, seq, &events), gap_us)
+        let cache = current(&mut self.processes, worker);
+        (cache.step(&mut self.activity_random), gap_us)
     }
 
     /// Records the events of an engine that serves clients. `blocks` is the resulting cache content.
@@ -89,13 +93,12 @@ impl Feeds {
         worker: &WorkerId,
         events: Vec<KvEvent>,
         blocks: Vec<LaneBlock>,
-    ) -> Box<Batch> {
-        let (seq, events) = current(&mut self.processes, worker).push(events, blocks);
-        self.batch(worker, seq, &events)
+    ) -> Published {
+        current(&mut self.processes, worker).push(events, blocks)
     }
 
     /// Builds a batch with a fingerprint that depends on its sequence number and on the engine process.
-    fn batch(&self, worker: &WorkerId, seq: u64, events: &[KvEvent]) -> Box<Batch> {
+    pub(crate) fn batch(&self, worker: &WorkerId, seq: u64, events: &[KvEvent]) -> Box<Batch> {
         let process = self.processes[worker].len() as u64;
         Box::new(Batch {
             seq,

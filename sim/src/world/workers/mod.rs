@@ -9,7 +9,7 @@ mod worker_ids;
 mod zones;
 
 pub(crate) use engines::{Engines, GroupGauges};
-pub(crate) use feeds::Feeds;
+pub(crate) use feeds::{Feeds, Published};
 pub(crate) use fleet::Fleet;
 pub(crate) use worker_ids::WorkerIds;
 pub(crate) use zones::Zones;

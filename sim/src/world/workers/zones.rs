@@ -21,7 +21,7 @@ pub(crate) struct Zones {
     of_gateway: Vec<usize>,
     of_worker: Vec<Option<usize>>,
     has_workers: bool,
-    /// Whether the routers and mesh gateways are told the zones.
+    /// Whether the routers and mesh nodes are told the zones.
     are_configured: bool,
     /// The paths by gateway and zone.
     paths: Vec<Vec<ZonePath>>,

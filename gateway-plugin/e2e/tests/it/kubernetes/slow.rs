@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use covey::Request;
 use covey_crdt::id::WorkerId;
@@ -114,11 +114,16 @@ async fn no_request_fails_while_200_workers_flap_and_the_api_server_is_unreachab
     until("they get no new requests", || ready(half + quarter)).await;
     clients.avoid(&engines[..quarter]).await;
     until_covered(&gateway, &warm).await;
+    let deleted_at = Instant::now();
     (1..=PODS / 2).for_each(|nth| cluster.delete_pod(nth));
     until("they are not listed", || workers(&gateway).len() == half).await;
-    clients.avoid(&engines[..half]).await;
+    clients.advance(2).await;
 
-    // Unlisted workers keep their coverage only for a minute (R5), which the mesh's tests check in virtual time.
+    // Unlisted workers keep their coverage only for a minute (R5), and a very busy machine can use up much of that.
+    if deleted_at.elapsed() < Duration::from_secs(20) {
+        until_covered(&gateway, &warm).await;
+    }
+    clients.avoid(&engines[..half]).await;
     let listed = gateway.workers();
     warm.retain(|(_, id)| listed.iter().any(|worker| worker.id() == id));
     assert_eq!(warm.len(), half);

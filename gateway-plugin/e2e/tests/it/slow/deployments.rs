@@ -150,8 +150,9 @@ async fn long_streams_count_before_they_finish() {
     let_run(2 * WARM_UP).await;
 
     let read = async || deployment.needed_workers().await;
-    let needed = until_read("the estimate", read, |needed| (3.0..=5.0).contains(needed)).await;
+    let needed = until_read("the estimate", read, |needed| *needed >= 3.0).await;
     eprintln!("56 long streams need {needed} workers");
+    assert!(needed <= 5.0, "{needed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

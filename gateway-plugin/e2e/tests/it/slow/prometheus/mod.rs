@@ -196,6 +196,9 @@ async fn a_real_prometheus_reports_convergence_and_a_killed_gateway() {
 
     all_rules_are_healthy(&prometheus).await;
     every_panel_has_data(&prometheus).await;
+    let firing = prometheus.query("ALERTS{alertstate='firing'}").await;
+    assert!(firing.is_empty(), "alerts in a healthy mesh: {firing:?}");
+    // A busy moment can make an alert pending.
     prometheus
         .until("a healthy mesh has no alert", "ALERTS", 0)
         .await;
