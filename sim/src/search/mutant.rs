@@ -250,7 +250,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "queue-ignores-peers",
-        found_by: FoundBy::Twin(7, Twin::OneGateway),
+        found_by: FoundBy::Twin(5, Twin::OneGateway),
         description: "I16: a gateway ignores its peers' queue heads, so its backlog starves their urgent requests",
     },
     Mutant {
