@@ -25,7 +25,7 @@ pub type LocalPending = BTreeMap<WorkerId, PendingSet>;
 /// The prompts that one gateway has in flight at one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PendingSet {
-    /// Synthetic hashes, one for each number in a range below [`PENDING_NUMBERS`].
+    /// Synthetic hashes, one for each number in a range below `PENDING_NUMBERS`.
     Generated(Range<u64>),
     /// The hashes of requests that a router actually sent.
     Routed(BTreeSet<BlockHash>),
