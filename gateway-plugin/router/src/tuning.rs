@@ -53,10 +53,11 @@ pub struct Tuning {
     /// queues even out quickly, whereas capacity spent on recomputation is lost.
     #[serde(rename = "moved_weight")]
     pub moved_weight: f64,
-    /// The weight of the time spent waiting in an engine whose slots or KV cache are full.
+    /// The weight of the time spent waiting in an engine whose slots are full.
     #[serde(rename = "busy_weight")]
     pub busy_weight: f64,
-    /// The extra weight of that wait, relative to `busy_weight`, while nearly all other requests can start at once.
+    /// The extra weight of any wait for slots or KV cache memory, relative to `busy_weight`, while nearly all other
+    /// requests can start at once.
     #[serde(rename = "avoidable_wait_weight")]
     pub avoidable_wait_weight: f64,
     /// The expected future uses of a shared prefix per use in about the last 25 s. The cost of prefilling the prefix on
@@ -173,7 +174,7 @@ impl Tuning {
         request_tokens: 128.0,
         moved_weight: 6.0,
         busy_weight: 1.0,
-        avoidable_wait_weight: 2.0,
+        avoidable_wait_weight: 4.0,
         repaying_factor: 1.0,
         tokens_per_sample: 1_024,
         short_samples_max: 8,

@@ -211,9 +211,18 @@ impl Capacity {
     /// Returns the length that the engine's queue would have with `new` in addition to `load`, as a multiple of the
     /// requests that it runs at once. By Little's law, `new` waits for that many service times.
     pub(crate) fn excess(&self, load: Load, new: Load, now: Instant) -> f64 {
+        let memory_excess = self.excess_over(self.requests_in_memory(load, new, now), load, new);
+        self.slot_excess(load, new).max(memory_excess)
+    }
+
+    /// Returns [`Self::excess`] as if the engine had enough memory for all its slots.
+    pub(crate) fn slot_excess(&self, load: Load, new: Load) -> f64 {
+        self.excess_over(self.limit.estimated_slots().unwrap_or(u32::MAX), load, new)
+    }
+
+    fn excess_over(&self, running_max: u32, load: Load, new: Load) -> f64 {
         let requests = load.plus(new).requests.saturating_sub(self.deferred);
-        let slots = self.limit.estimated_slots().unwrap_or(u32::MAX);
-        let running = slots.min(self.requests_in_memory(load, new, now)).max(1);
+        let running = running_max.max(1);
 
         f64::from(requests.saturating_sub(running)) / f64::from(running)
     }

@@ -10,7 +10,7 @@ use covey_prompt::{Request, Work};
 
 use super::decision::{Candidate, Wait};
 use super::eviction::eviction_cost;
-use super::score::{Scored, Workers};
+use super::score::{EngineWait, Scored, Workers};
 use super::sources::Trust;
 use crate::clock::{Instant, micros};
 use crate::config::Role;
@@ -303,19 +303,23 @@ impl Workers for Candidates<'_> {
         )
     }
 
-    fn waiting_tokens(&self, worker: WorkerNo, load: Load, pinned_tokens: u64) -> u64 {
+    fn engine_wait(&self, worker: WorkerNo, load: Load, pinned_tokens: u64) -> EngineWait {
         let new = Load {
             requests: 1,
             pinned_tokens,
             ..Load::default()
         };
-        let capacity = &self.worker(worker).load.capacity;
-        let excess = capacity.lock().excess(load, new, self.needs.now);
-
         let pool = &self.model.pool().state;
-        let waiting_us = excess * micros(pool.service_time()) as f64;
+        let service_us = micros(pool.service_time()) as f64;
         // With the worker's own speed, an equal wait would cost more at a worker that seems faster.
-        (waiting_us * pool.prefill_rate.waiting_tokens_per_us()) as u64
+        let tokens_per_us = pool.prefill_rate.waiting_tokens_per_us();
+        let to_tokens = |excess: f64| (excess * service_us * tokens_per_us) as u64;
+
+        let capacity = self.worker(worker).load.capacity.lock();
+        EngineWait {
+            slot_tokens: to_tokens(capacity.slot_excess(load, new)),
+            total_tokens: to_tokens(capacity.excess(load, new, self.needs.now)),
+        }
     }
 
     fn distance_tokens(&self, worker: WorkerNo) -> u64 {

@@ -80,6 +80,15 @@ pub(crate) struct Fallback {
     pub(crate) external_share: f64,
 }
 
+/// How long a request waits in a full engine, expressed as the tokens that an average worker could prefill in that time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EngineWait {
+    /// The wait for a free slot.
+    pub(crate) slot_tokens: u64,
+    /// The wait for both a free slot and KV cache memory.
+    pub(crate) total_tokens: u64,
+}
+
 /// The workers and their load at one moment.
 pub(crate) trait Workers {
     /// Returns the preferred workers, eligible or not, in ascending order. These are the local workers, or all workers
@@ -107,14 +116,13 @@ pub(crate) trait Workers {
     /// Returns how many of the queued tokens the worker has not computed yet.
     fn uncomputed(&self, worker: WorkerNo, load: Load) -> u64;
 
-    /// Returns how long a request that needs `pinned_tokens` of KV cache waits for a slot and for memory behind `load`,
-    /// expressed as the tokens that an average worker could prefill in that time.
-    fn waiting_tokens(&self, worker: WorkerNo, load: Load, pinned_tokens: u64) -> u64;
+    /// Returns how long a request that needs `pinned_tokens` of KV cache waits in the engine behind `load`.
+    fn engine_wait(&self, worker: WorkerNo, load: Load, pinned_tokens: u64) -> EngineWait;
 
     /// Returns the fraction of recent requests whose engine had room to start them at once, from 0 to 1.
     fn room_share(&self) -> f64;
 
-    /// Returns the round-trip time to the worker's zone, expressed like [`Self::waiting_tokens`].
+    /// Returns the round-trip time to the worker's zone, expressed like an [`EngineWait`].
     fn distance_tokens(&self, worker: WorkerNo) -> u64;
 
     /// Returns the cached tokens that `tokens` new ones would evict, each weighted by its probability of reuse. The
@@ -262,8 +270,8 @@ struct Scorer<'a, F> {
     tuning: &'a Tuning,
     /// See [`amortized_share`].
     amortized_share: f64,
-    /// See [`wait_weight`].
-    wait_weight: f64,
+    /// See [`avoidable_wait_weight`].
+    avoidable_wait_weight: f64,
     /// The longest prefix that any worker has according to placements, or is assumed to have.
     deepest_tokens: u64,
 }
@@ -284,7 +292,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             decoding_share,
             tuning,
             amortized_share: amortized_share(query, tuning),
-            wait_weight: wait_weight(fleet.room_share(), tuning),
+            avoidable_wait_weight: avoidable_wait_weight(fleet.room_share(), tuning),
             deepest_tokens: query.sources.placed.deepest_tokens(),
         }
     }
@@ -587,19 +595,15 @@ impl<'a, F: Workers> Scorer<'a, F> {
         let prefill_cost =
             queued_cost + uncached as f64 * slowness + tuning.moved_weight * moved as f64;
 
-        // The prefill queue drains while the request waits for room, so only the rest of that wait counts.
         let pinned = prompt_tokens.saturating_sub(self.query.shared_tokens.max(pending_prefix));
-        let wait = self
-            .fleet
-            .waiting_tokens(worker, load, pinned)
-            .saturating_sub(queued);
+        let wait = self.fleet.engine_wait(worker, load, pinned);
 
         let terms = ScoreTerms {
             queued: queued_cost as u64,
             uncached: uncached_cost as u64,
             evicted: (tuning.evicted_weight * evicted) as u64,
             delay: self.delay_cost(load, prefill_cost) as u64,
-            busy: (self.wait_weight * wait as f64) as u64,
+            busy: self.busy_cost(wait, queued) as u64,
             distance: self.fleet.distance_tokens(worker),
         };
         Scored {
@@ -609,6 +613,18 @@ impl<'a, F: Workers> Scorer<'a, F> {
             terms,
             score: terms.sum(),
         }
+    }
+
+    /// Returns the cost of waiting in a full engine. The `queued` tokens are prefilled meanwhile, so only the rest of
+    /// the wait counts.
+    ///
+    /// In a full pool, a wait for memory costs nothing. A request that moved would need its memory elsewhere, where its
+    /// prompt would evict what other conversations still need.
+    fn busy_cost(&self, wait: EngineWait, queued: u64) -> f64 {
+        let for_slot = wait.slot_tokens.saturating_sub(queued) as f64;
+        let total = wait.total_tokens.saturating_sub(queued) as f64;
+
+        self.tuning.busy_weight * (for_slot + self.avoidable_wait_weight * total)
     }
 
     /// Returns the uncached tokens that this request pays for, which excludes the amortized part of a shared
@@ -717,13 +733,13 @@ fn amortized_share(query: &Query<'_>, tuning: &Tuning) -> f64 {
     if is_negligible { 1.0 } else { 1.0 - own_share }
 }
 
-/// Returns the weight of a wait in a full engine.
+/// Returns the extra weight of a wait in a full engine.
 ///
 /// While the pool has room, the wait is avoidable, and worth a cache miss. In a full pool, a request that moves only takes
-/// another one's turn, and its prefill lengthens all queues. The extra weight therefore fades quickly as the pool fills:
+/// another one's turn, and its prefill lengthens all queues. The weight therefore fades quickly as the pool fills:
 /// it is halved once a sixth of the requests wait.
-fn wait_weight(room_share: f64, tuning: &Tuning) -> f64 {
-    tuning.busy_weight * (1.0 + tuning.avoidable_wait_weight * room_share.powi(4))
+fn avoidable_wait_weight(room_share: f64, tuning: &Tuning) -> f64 {
+    tuning.avoidable_wait_weight * room_share.powi(4)
 }
 
 /// Returns the highest rendezvous weight for `key` in a part of the ring, and the worker that has it.

@@ -41,6 +41,8 @@ struct Numbers {
     ring: Vec<(u64, WorkerNo)>,
     /// Number of requests that each worker runs at the same time.
     slots: u32,
+    requests_in_memory: u32,
+    room_share: f64,
 }
 
 impl Numbers {
@@ -63,6 +65,8 @@ impl Numbers {
             decoding_share: 0.0,
             ring,
             slots: u32::MAX,
+            requests_in_memory: u32::MAX,
+            room_share: 0.0,
         }
     }
 
@@ -123,12 +127,16 @@ impl Workers for Numbers {
     }
 
     fn room_share(&self) -> f64 {
-        0.0
+        self.room_share
     }
 
-    fn waiting_tokens(&self, _: WorkerNo, load: Load, _: u64) -> u64 {
-        let requests = load.requests + 1;
-        u64::from(requests.saturating_sub(self.slots)) * 5_000
+    fn engine_wait(&self, _: WorkerNo, load: Load, _: u64) -> EngineWait {
+        let wait_for =
+            |running: u32| u64::from((load.requests + 1).saturating_sub(running)) * 5_000;
+        EngineWait {
+            slot_tokens: wait_for(self.slots),
+            total_tokens: wait_for(self.slots.min(self.requests_in_memory)),
+        }
     }
 
     fn evicted(&self, worker: WorkerNo, after_tokens: u64, tokens: u64) -> f64 {
@@ -252,6 +260,24 @@ fn requests_spill_over_from_a_worker_without_free_slots() {
     }
     let requests = [fleet.own[0].requests, fleet.own[3].requests];
     assert!(requests[1] >= 8 && requests[0] >= 6, "{requests:?}");
+}
+
+#[test]
+fn a_wait_for_memory_moves_a_conversation_only_while_the_pool_has_room() {
+    let overlap = Overlap::from_steps(&[(90, &[3])]);
+    let chosen = |room_share| {
+        let mut fleet = Numbers {
+            requests_in_memory: 1,
+            room_share,
+            ..Numbers::idle(8)
+        };
+        fleet.others[3].requests = 6;
+        let ranking = rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1);
+        ranking.expect("all are up").chosen.worker
+    };
+
+    assert_eq!(chosen(0.0), WorkerNo(3));
+    assert_ne!(chosen(1.0), WorkerNo(3));
 }
 
 #[test]
