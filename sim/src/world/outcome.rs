@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::checkers::MeshCheckers;
-use super::meters::{MeshMeter, ReplicationCounters};
-use super::timeline::Timeline;
+use super::meters::ReplicationCounters;
 use crate::check::invariants::Violation;
 use crate::check::trace::Tracer;
 use crate::scenario::Checks;
@@ -47,30 +45,4 @@ pub struct Outcome {
     pub coverage_counters: BTreeMap<&'static str, u64>,
     /// Virtual microseconds at the end of the run.
     pub ended_us: u64,
-}
-
-impl Outcome {
-    pub(super) fn new(
-        timeline: &Timeline,
-        meter: &MeshMeter,
-        checkers: &MeshCheckers,
-        trace: u64,
-    ) -> Self {
-        Self {
-            violations: timeline.violations.clone(),
-            trace,
-            events: timeline.events,
-            core_events: meter.core_events,
-            ops: checkers.oracle.written(),
-            frames: meter.frames,
-            bytes: meter.bytes,
-            replication: meter.replication,
-            converged_ms: checkers
-                .converged_at_ms()
-                .map(|at_ms| at_ms - timeline.plan.faults_ms),
-            bound_ms: checkers.deadline.bound_ms,
-            coverage_counters: timeline.coverage_counters.clone(),
-            ended_us: timeline.now_us,
-        }
-    }
 }

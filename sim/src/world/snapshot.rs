@@ -127,11 +127,8 @@ fn faults(now_us: u64, hosts: &[Host], network: &Network, fleet: &Fleet) -> Vec<
     for host in hosts {
         let name = host.name.to_string();
         let mut add = |kind, text| faults.push(fault_view(kind, vec![name.clone()], text));
-        let error_ms = host
-            .clock
-            .wall(now_us)
-            .0
-            .abs_diff(EPOCH_MS + now_us / 1_000);
+        let wall_ms = host.clock.wall(now_us).0;
+        let error_ms = wall_ms.abs_diff(EPOCH_MS + now_us / 1_000);
 
         if host.is_down() {
             add("down", format!("{name} is down"));

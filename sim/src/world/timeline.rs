@@ -191,6 +191,13 @@ impl Timeline {
         *self.coverage_counters.entry(situation).or_default() += 1;
     }
 
+    /// Increments a coverage counter if its situation has `occurred`.
+    pub(crate) fn count_if(&mut self, occurred: bool, situation: &'static str) {
+        if occurred {
+            self.count(situation);
+        }
+    }
+
     /// Records what a checker has found.
     pub(crate) fn report(&mut self, found: impl Into<Findings>) {
         let mut found = found.into();

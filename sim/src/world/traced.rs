@@ -26,11 +26,9 @@ pub(super) fn describe(
     let (cause, text) = match event {
         Event::Deliver { route, .. } if let Some(frame) = frame => {
             let kind = covey_mesh::frame_kind(&frame.bytes).unwrap_or("unreadable");
-            let (from, bytes) = (node_name(route.from), frame.bytes.len());
-            (
-                frame.cause,
-                format!("frame {kind} from {from}, {bytes} bytes"),
-            )
+            let from = node_name(route.from);
+            let text = format!("frame {kind} from {from}, {} bytes", frame.bytes.len());
+            (frame.cause, text)
         }
         Event::Fault { nth } => (cause, format!("{:?}", timeline.plan.events[*nth].fault)),
         Event::Link(event) => (cause, format!("{event:?}")),

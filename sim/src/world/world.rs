@@ -146,17 +146,16 @@ impl World {
         }
 
         if let (Some(step), Some(tracer)) = (step, &mut self.options.tracer) {
-            tracer.step(traced::complete(
-                step,
-                &self.mesh.hosts,
-                &mut self.mesh.meter,
-            ));
+            let step = traced::complete(step, &self.mesh.hosts, &mut self.mesh.meter);
+            tracer.step(step);
         }
         self.timeline.violations.is_empty() && !self.timeline.is_done()
     }
 
     fn dispatch(&mut self, event: Event) {
-        let (timeline, fleet, mesh) = (&mut self.timeline, &mut self.fleet, &mut self.mesh);
+        let timeline = &mut self.timeline;
+        let fleet = &mut self.fleet;
+        let mesh = &mut self.mesh;
         match event {
             Event::Timer { node } => {
                 mesh.hosts[node].timer_us = None;
@@ -207,9 +206,7 @@ impl World {
     fn serve(&mut self, signal: Signal) {
         match signal {
             Signal::Send { session } => requests::send_next(&mut self.request_path(), session),
-            Signal::Timeout { request_id } => {
-                requests::time_out(&mut self.request_path(), request_id)
-            }
+            Signal::Timeout { request_id: id } => requests::time_out(&mut self.request_path(), id),
             Signal::Transferred { request_id } => {
                 requests::receive(&mut self.request_path(), request_id, Reply::Transferred)
             }
@@ -247,8 +244,8 @@ impl World {
         };
 
         if let Some(mut subscriptions) = self.subscriptions() {
-            for (events, blocks) in output.batches {
-                subscriptions.publish_events(worker, events, blocks);
+            for batch in output.batches {
+                subscriptions.publish_events(worker, batch);
             }
         }
         let crash = requests::forward_events(&mut self.request_path(), worker, output.events);
@@ -384,30 +381,37 @@ impl World {
         };
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let message = panic_text(panic.as_ref()).to_owned();
-            self.timeline
-                .violations
-                .push(Violation::new("panic", message));
+            self.timeline.report(vec![Violation::new("panic", message)]);
         }
     }
 
     /// Ends the run and returns its result.
     #[must_use]
     pub fn finish(mut self) -> Outcome {
-        if self.oracle().expiry_changes() > 0 {
-            self.timeline.count("expiry-moved");
-        }
+        let has_expiry_moved = self.oracle().expiry_changes() > 0;
+        self.timeline.count_if(has_expiry_moved, "expiry-moved");
         self.outcome()
     }
 
     /// Returns the result so far.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
-        Outcome::new(
-            &self.timeline,
-            &self.mesh.meter,
-            &self.mesh.checkers,
-            self.trace,
-        )
+        let checkers = &self.mesh.checkers;
+        let converged_at_ms = checkers.converged_at_ms();
+        Outcome {
+            violations: self.timeline.violations.clone(),
+            trace: self.trace,
+            events: self.timeline.events,
+            core_events: self.mesh.meter.core_events,
+            ops: checkers.oracle.written(),
+            frames: self.mesh.meter.frames,
+            bytes: self.mesh.meter.bytes,
+            replication: self.mesh.meter.replication,
+            converged_ms: converged_at_ms.map(|at_ms| at_ms - self.plan().faults_ms),
+            bound_ms: checkers.deadline.bound_ms,
+            coverage_counters: self.timeline.coverage_counters.clone(),
+            ended_us: self.now_us(),
+        }
     }
 
     /// Returns the virtual time in microseconds.
@@ -489,9 +493,7 @@ impl World {
     /// Returns the requests that routers have rejected since [`Self::record_rejections`].
     #[must_use]
     pub fn rejections(&self) -> &[RejectedRequest] {
-        self.request_checkers
-            .rejections
-            .as_deref()
-            .unwrap_or_default()
+        let recorded = self.request_checkers.rejections.as_deref();
+        recorded.unwrap_or_default()
     }
 }

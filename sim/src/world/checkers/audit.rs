@@ -22,7 +22,7 @@ use crate::check::invariants::i18_reservations::check_dropped;
 use crate::check::invariants::{Query, QueueOccupancy, Unrouted, Violation, check_unrouted};
 use crate::scenario::WorkerRole;
 use crate::world::findings::Findings;
-use crate::world::traffic::{Exchange, Service};
+use crate::world::traffic::Service;
 
 /// Number of recent requests whose chains the checks look up.
 const QUERIES: usize = 4;
@@ -44,6 +44,32 @@ pub(crate) struct Audit {
     incarnations: BTreeMap<(usize, WorkerId), Incarnation>,
     /// The last time during recovery that any engine had a request.
     busy_us: u64,
+}
+
+/// A request under audit, with the router of its gateway and the state of the run around it.
+#[derive(Clone, Copy)]
+pub(crate) struct Audited<'a> {
+    scene: RequestScene<'a>,
+    stability: &'a Stability,
+    id: usize,
+    router: &'a Router,
+}
+
+impl<'a> Audited<'a> {
+    /// Returns `None` if the request's gateway has no router, or if checks are disabled.
+    pub(crate) fn new(
+        scene: RequestScene<'a>,
+        stability: &'a Stability,
+        id: usize,
+    ) -> Option<Self> {
+        let router = scene.audited_router(id)?;
+        Some(Self {
+            scene,
+            stability,
+            id,
+            router,
+        })
+    }
 }
 
 struct Waiting {
@@ -99,25 +125,14 @@ impl Audit {
     }
 
     /// Records that a request has to wait at its gateway, and checks that its tenant was entitled to the queue space.
-    pub(crate) fn on_wait(
-        &mut self,
-        scene: RequestScene,
-        stability: &Stability,
-        id: usize,
-        router: &Router,
-    ) -> Findings {
+    pub(crate) fn on_wait(&mut self, audited: Audited) -> Findings {
+        let Audited { scene, id, .. } = audited;
         let request = &scene.service[id];
         let mut findings = Findings::default();
-        let list = if request.exchange.as_ref().is_some_and(Exchange::is_queued) {
+        let list = if request.is_queued() {
             WaitList::Queue
         } else {
-            findings.add(check_first_attempt(
-                scene,
-                stability,
-                id,
-                router,
-                Unrouted::Delayed,
-            ));
+            findings.add(check_first_attempt(audited, Unrouted::Delayed));
             WaitList::Workers
         };
 
@@ -128,17 +143,16 @@ impl Audit {
         }
 
         // A retry returns to the place that it had before.
-        let occupancy = self.occupancy(scene.service, id, router, Counted::ASLEEP)[list as usize];
+        let occupancy = self.occupancy(audited, Counted::ASLEEP)[list as usize];
         if request.awaits_first_attempt() {
-            let with_woken = self.occupancy(scene.service, id, router, Counted::ALL)[list as usize];
+            let with_woken = self.occupancy(audited, Counted::ALL)[list as usize];
             findings.add(occupancy.check_granted(with_woken, scene.gateway_name(id)));
         }
 
         if list == WaitList::Queue {
-            let snapshot = router.fleet_snapshot();
-            let model = snapshot
-                .models()
-                .find(Some(&scene.service.client(id).model));
+            let snapshot = audited.router.fleet_snapshot();
+            let client = scene.service.client(id);
+            let model = snapshot.models().find(Some(&client.model));
             let needs_headroom = model.is_some_and(|model| model.pool().waiting_for_headroom() > 0);
             // A tenant with nothing queued got in, although other tenants have filled half of the queue.
             let passed_flood =
@@ -155,11 +169,7 @@ impl Audit {
     fn record_poll(&mut self, service: &Service, id: usize, list: WaitList) -> Option<Waiting> {
         self.polls += 1;
         for (other, waiting) in &mut self.waiting {
-            if service[*other]
-                .exchange
-                .as_ref()
-                .is_some_and(Exchange::is_woken)
-            {
+            if service[*other].is_woken() {
                 waiting.woken_by_poll.get_or_insert(self.polls);
             }
         }
@@ -174,20 +184,12 @@ impl Audit {
     }
 
     /// Checks that the router had a valid reason to reject a request.
-    pub(crate) fn on_rejection(
-        &self,
-        scene: RequestScene,
-        stability: &Stability,
-        id: usize,
-        router: &Router,
-        rejection: &Rejection,
-    ) -> Findings {
+    pub(crate) fn on_rejection(&self, audited: Audited, rejection: &Rejection) -> Findings {
+        let Audited { scene, id, .. } = audited;
         let name = scene.gateway_name(id);
-        let queued = self
-            .waiting
-            .get(&id)
-            .filter(|waiting| waiting.list == WaitList::Queue);
-        let occupancy_until = |poll| self.contested_occupancy(scene.service, id, router, poll);
+        let waiting = self.waiting.get(&id);
+        let queued = waiting.filter(|waiting| waiting.list == WaitList::Queue);
+        let occupancy_until = |poll| self.contested_occupancy(audited, poll);
         let rejected = rejections::describe(scene, id, rejection);
         let mut findings = Findings::default();
 
@@ -202,10 +204,8 @@ impl Audit {
                 findings.situations.push("request-pushed-out");
             }
             (Rejection::QueueFull, None) => {
-                findings.add(QueueOccupancy::check_refused(
-                    &occupancy_until(u64::MAX),
-                    name,
-                ));
+                let occupancy = occupancy_until(u64::MAX);
+                findings.add(QueueOccupancy::check_refused(&occupancy, name));
                 findings.situations.push("queue-full");
             }
             (Rejection::QueueTimeout, _) => findings.add(rejected.check()),
@@ -215,19 +215,13 @@ impl Audit {
             _ => {}
         }
 
-        let outcome = Unrouted::Rejected(rejection);
-        findings.add(check_first_attempt(scene, stability, id, router, outcome));
+        findings.add(check_first_attempt(audited, Unrouted::Rejected(rejection)));
         findings
     }
 
     /// Records that an engine accepted a request, along with the blocks that the engine will compute for it.
-    pub(crate) fn on_sent(
-        &mut self,
-        scene: RequestScene,
-        id: usize,
-        worker: usize,
-        router: &Router,
-    ) {
+    pub(crate) fn on_sent(&mut self, audited: Audited, worker: usize) {
+        let Audited { scene, id, .. } = audited;
         let request = &scene.service[id];
         let Some(exchange) = &request.exchange else {
             return;
@@ -248,12 +242,9 @@ impl Audit {
         };
 
         let worker = scene.fleet.ids.get(worker);
+        let incarnation = audited.router.link().incarnation(&worker);
         let running = Running {
-            incarnation: self.last_known(
-                request.gateway,
-                &worker,
-                router.link().incarnation(&worker),
-            ),
+            incarnation: self.last_known(request.gateway, &worker, incarnation),
             worker,
             chain,
             prompt_blocks: key.chain().len(),
@@ -309,29 +300,21 @@ impl Audit {
             self.busy_us = now_us;
         }
 
-        let message = format!(
-            "{} requests are stuck on idle engines",
-            service.in_flight.len()
-        );
+        let stuck = service.in_flight.len();
+        let message = format!("{stuck} requests are stuck on idle engines");
         (now_us - self.busy_us > LOST_US).then(|| Violation::new("I11", message))
     }
 
     /// Like [`Self::occupancy`] for all requests up to a poll, but finds the heaviest tenant among those asleep.
     ///
     /// A woken request that waited for a cold start occupies its place until it is polled, but cannot be pushed out.
-    fn contested_occupancy(
-        &self,
-        service: &Service,
-        id: usize,
-        router: &Router,
-        until_poll: u64,
-    ) -> [QueueOccupancy; 2] {
+    fn contested_occupancy(&self, audited: Audited, until_poll: u64) -> [QueueOccupancy; 2] {
         let count = |includes_woken| {
             let counted = Counted {
                 includes_woken,
                 until_poll,
             };
-            self.occupancy(service, id, router, counted)
+            self.occupancy(audited, counted)
         };
 
         let mut occupancy = count(true);
@@ -343,13 +326,9 @@ impl Audit {
     }
 
     /// Returns the occupancy of the two wait lists at a request's gateway, without that request. It is indexed by [`WaitList`].
-    fn occupancy(
-        &self,
-        service: &Service,
-        id: usize,
-        router: &Router,
-        counted: Counted,
-    ) -> [QueueOccupancy; 2] {
+    fn occupancy(&self, audited: Audited, counted: Counted) -> [QueueOccupancy; 2] {
+        let Audited { id, router, .. } = audited;
+        let service = audited.scene.service;
         let mut occupancy = [QueueOccupancy {
             limit: router.config().waiting_max,
             reserves_entries: false,
@@ -369,9 +348,8 @@ impl Audit {
         let request = &service[id];
         for (&other_id, waiting) in &self.waiting {
             let other = &service[other_id];
-            let is_woken = other.exchange.as_ref().is_some_and(Exchange::is_woken);
-            let is_counted =
-                (counted.includes_woken || !is_woken) && waiting.last_poll <= counted.until_poll;
+            let is_counted = (counted.includes_woken || !other.is_woken())
+                && waiting.last_poll <= counted.until_poll;
             let is_competitor = waiting.list == WaitList::Workers
                 || service.client(other_id).model == service.client(id).model;
             if other_id == id || other.gateway != request.gateway || !is_counted || !is_competitor {
@@ -403,13 +381,8 @@ impl Audit {
 }
 
 /// Checks that a request was not delayed or rejected for lack of workers while a usable one existed (I11). Retries are exempt.
-fn check_first_attempt(
-    scene: RequestScene,
-    stability: &Stability,
-    id: usize,
-    router: &Router,
-    outcome: Unrouted,
-) -> Option<Violation> {
+fn check_first_attempt(audited: Audited, outcome: Unrouted) -> Option<Violation> {
+    let Audited { scene, id, .. } = audited;
     let request = &scene.service[id];
     if !request.is_first_attempt() {
         return None;
@@ -418,10 +391,8 @@ fn check_first_attempt(
     let client = scene.service.client(id);
     let is_usable = |worker: &Worker| {
         let description = worker.description();
-        let is_described = description
-            .models
-            .iter()
-            .any(|card| card.name.as_str() == client.requested_name());
+        let mut cards = description.models.iter();
+        let is_described = cards.any(|card| card.name.as_str() == client.requested_name());
         let Some(index) = scene.fleet.ids.number(worker.id()) else {
             return false;
         };
@@ -433,13 +404,13 @@ fn check_first_attempt(
 
         is_described
             && is_reachable
-            && (is_idle || stability.must_know(scene, request.gateway, index))
+            && (is_idle || audited.stability.must_know(scene, request.gateway, index))
             && worker.spec().role.generates()
             && scene.fleet.group(index).serves_all_requests_of(client)
             && scene.is_in_service(index)
     };
 
-    let snapshot = router.fleet_snapshot();
+    let snapshot = audited.router.fleet_snapshot();
     let usable_workers = snapshot.workers().filter(|worker| is_usable(worker));
     check_unrouted(scene.gateway_name(id), outcome, usable_workers.count())
 }

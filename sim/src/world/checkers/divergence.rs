@@ -34,11 +34,10 @@ pub(crate) fn compare(
     history: &WorkerHistory,
 ) -> Result<(), String> {
     let healthy: Vec<Gateway> = scene.healthy().collect();
-    if let Some((host, node)) = healthy
-        .iter()
-        .find(|(_, node)| node.phase() != Phase::Clean)
-    {
-        return Err(format!("{} is {:?}", host.name, node.phase()));
+    for (host, node) in &healthy {
+        if node.phase() != Phase::Clean {
+            return Err(format!("{} is {:?}", host.name, node.phase()));
+        }
     }
 
     for pair in healthy.windows(2) {
@@ -100,10 +99,8 @@ fn compare_boot_id(fleet: &Fleet, (host, node): Gateway, worker: usize) -> Resul
     if is_current {
         return Ok(());
     }
-    Err(format!(
-        "{} recorded boot ID {boot_id:?} for {id}",
-        host.name
-    ))
+    let name = &host.name;
+    Err(format!("{name} recorded boot ID {boot_id:?} for {id}"))
 }
 
 /// Returns the replica IDs whose announcements may reach `observer` late, because they belong to permanently slow gateways.
@@ -129,15 +126,8 @@ fn compare_loads(
     process: &ProcessChecker,
 ) -> Result<(), String> {
     let mut expected = PeerLoads::new();
-    for (other, peer) in scene
-        .healthy()
-        .filter(|(_, peer)| peer.replica_id() != node.replica_id())
-    {
-        let loads = other
-            .announced
-            .loads
-            .iter()
-            .filter(|(_, load)| **load != Load::default());
+    for (other, peer) in scene.healthy_peers(node) {
+        let loads = other.announced.nonzero_loads();
         expected.extend(loads.map(|(worker, load)| ((peer.replica_id(), worker), *load)));
     }
 
@@ -186,11 +176,7 @@ fn compare_pending(
     // All requests have ended, so a router must have withdrawn its load and prompts. Only abandoned prompts
     // may linger for a while, in case their clients retry.
     if host.router.is_some() {
-        let load = host
-            .announced
-            .loads
-            .iter()
-            .find(|(_, load)| **load != Load::default());
+        let load = host.announced.nonzero_loads().next();
         let pending = &host.announced.pending;
         let is_overdue =
             !pending.is_empty() && scene.timeline.now_us > process.keeps_pending_until_us;
@@ -205,10 +191,7 @@ fn compare_pending(
     let seen = &process.memory.peer_pending;
     let empty = LocalPending::new();
     let mut expected: BTreeMap<_, _> = seen.peers().map(|peer| (peer, &empty)).collect();
-    for (other, peer) in scene
-        .healthy()
-        .filter(|(_, peer)| peer.replica_id() != node.replica_id())
-    {
+    for (other, peer) in scene.healthy_peers(node) {
         expected.insert(peer.replica_id(), &other.announced.pending);
     }
 

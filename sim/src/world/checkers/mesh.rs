@@ -183,10 +183,10 @@ impl MeshCheckers {
         let process = &mut self.processes[gateway];
         let updates = self.oracle.record_process(node, process.number);
         if timeline.checks > Checks::Digests {
-            let (replica_id, snapshot) = (node.replica_id(), ReplicaSnapshot::from_node(node));
-            if process.replica_snapshot.replace((replica_id, snapshot))
-                != Some((replica_id, snapshot))
-            {
+            let replica_id = node.replica_id();
+            let snapshot = ReplicaSnapshot::from_node(node);
+            let previous = process.replica_snapshot.replace((replica_id, snapshot));
+            if previous != Some((replica_id, snapshot)) {
                 self.reports
                     .record_snapshot(timeline.now_us, replica_id, snapshot);
             }
@@ -284,7 +284,7 @@ impl MeshCheckers {
         }
     }
 
-    /// Checks that the pending prompts that a gateway has received from a peer were really announced.
+    /// Records the pending prompts that a gateway has received from a peer, and checks that they were really announced.
     pub(crate) fn on_pending(
         &mut self,
         host: &Host,
@@ -292,7 +292,16 @@ impl MeshCheckers {
         hashes: PendingHashes,
     ) -> Option<Violation> {
         let announced = self.announced.get(&source).map_or(&[][..], Vec::as_slice);
-        self.processes[host.index].on_pending(host.name.as_str(), source, hashes, announced)
+        let (peer, worker) = source;
+
+        let ProcessChecker { index, memory, .. } = &mut self.processes[host.index];
+        if let Some(index) = index {
+            index.pending(peer, &worker, hashes.clone());
+        }
+        let name = host.name.as_str();
+        memory
+            .peer_pending
+            .set(name, peer, worker, hashes, announced)
     }
 }
 
@@ -323,11 +332,8 @@ impl MeshCheckers {
 
         for gateway in 0..scene.hosts.len() {
             for (worker, lister) in removals::new_disputes(scene, &self.processes, gateway) {
-                let dropped = self.processes[gateway]
-                    .memory
-                    .worker_list
-                    .dropped
-                    .entry(worker);
+                let list = &mut self.processes[gateway].memory.worker_list;
+                let dropped = list.dropped.entry(worker);
                 dropped.and_modify(|dropped| dropped.disputed_by.push(lister));
             }
         }
@@ -451,10 +457,8 @@ impl MeshCheckers {
         let engines = scene.feeds.map(Feeds::histories).unwrap_or_default();
 
         let mut findings = Findings::from(invariants::check(&states, &self.oracle, &engines));
-        findings.add(invariants::check_claims(
-            &lookups::exact_claims(scene),
-            &engines,
-        ));
+        let claims = lookups::exact_claims(scene);
+        findings.add(invariants::check_claims(&claims, &engines));
         if let Some(first) = states.first() {
             findings.add(replicas::rare_situations(scene.hosts, &self.oracle, first));
         }
@@ -491,7 +495,8 @@ impl MeshCheckers {
 
         let violations = scene.healthy().filter_map(|(host, node)| {
             let process = &self.processes[host.index];
-            let (name, replica) = (host.name.as_str(), node.replica());
+            let name = host.name.as_str();
+            let replica = node.replica();
             let violation = process.essentials.check(name, replica, may_end);
             violation.or_else(|| process.disabled.check(name, replica, was_enabled))
         });

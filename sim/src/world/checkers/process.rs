@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::timestamp::MeshMs;
-use covey_mesh::input::{Input, Link, Load, Member, MonoTime, PendingHashes};
+use covey_mesh::input::{Input, Link, Load, Member, MonoTime};
 use covey_mesh::limits::{CLOCK_SKEW_MAX, REPLICA_AHEAD_MAX};
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
@@ -15,7 +15,7 @@ use crate::check::invariants::i23_commands::Drains;
 use crate::check::invariants::i24_essentials::KnownEssentials;
 use crate::check::invariants::i25_maintenance::KnownDisabled;
 use crate::check::invariants::{
-    self, Bounds, HighWater, PeerPending, PendingSet, ReadIndex, ReplicaSnapshot, Violation,
+    self, Bounds, HighWater, PeerPending, ReadIndex, ReplicaSnapshot, Violation,
 };
 use crate::world::hosts::Host;
 
@@ -173,10 +173,8 @@ impl ProcessChecker {
     /// Checks that a node has dropped the pending prompts of a peer that it lost in this turn.
     pub(crate) fn check_withdrawn(&self, name: &str, turn: &Turn) -> Option<Violation> {
         let lost_peer = turn.lost_peer?;
-        self.memory
-            .peer_pending
-            .peers()
-            .find(|peer| *peer == lost_peer)?;
+        let mut peers = self.memory.peer_pending.peers();
+        peers.find(|peer| *peer == lost_peer)?;
         let message = format!("{name} keeps the pending prompts of a lost peer");
         Some(Violation::new("withdrawal", message))
     }
@@ -187,22 +185,6 @@ impl ProcessChecker {
             index.load(peer, &worker, load);
         }
         self.memory.peer_loads.insert((peer, worker), load);
-    }
-
-    /// Records a peer's pending prompts on a worker, and checks them against the sets that the peer has `announced`.
-    pub(crate) fn on_pending(
-        &mut self,
-        name: &str,
-        (peer, worker): (ReplicaId, WorkerId),
-        hashes: PendingHashes,
-        announced: &[PendingSet],
-    ) -> Option<Violation> {
-        if let Some(index) = &mut self.index {
-            index.pending(peer, &worker, hashes.clone());
-        }
-        self.memory
-            .peer_pending
-            .set(name, peer, worker, hashes, announced)
     }
 
     /// Checks that a node stays within its memory bounds (I9).
@@ -218,11 +200,9 @@ impl ProcessChecker {
         let accepted_ms = time.max(self.memory.latest_time).0 + millis(CLOCK_SKEW_MAX);
         let limit_ms = accepted_ms.min(time.0 + millis(REPLICA_AHEAD_MAX)) + 10;
         let newest_per_holder = node.replica().holders().map(|(worker, _, placed)| {
-            let last = placed
-                .segments(None)
-                .last()
-                .map_or(placed.watermark().timestamp, |segment| segment.timestamp);
-            (last.hlc.ms(), worker)
+            let last = placed.segments(None).last();
+            let newest = last.map_or(placed.watermark().timestamp, |segment| segment.timestamp);
+            (newest.hlc.ms(), worker)
         });
 
         let (ms, worker) = newest_per_holder.max().filter(|(ms, _)| *ms > limit_ms)?;

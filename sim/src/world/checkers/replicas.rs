@@ -68,10 +68,8 @@ pub(crate) fn check_reset(host: &Host, worker: &WorkerId) -> Option<Violation> {
     let remaining = holders
         .filter(|(holder, _, placed)| *holder == worker && placed.blocks() > 0)
         .count();
-    let message = format!(
-        "{} reset {worker}, but {remaining} holders have blocks",
-        host.name
-    );
+    let name = &host.name;
+    let message = format!("{name} reset {worker}, but {remaining} holders have blocks");
     (remaining > 0).then(|| Violation::new("R4", message))
 }
 
@@ -90,14 +88,12 @@ pub(crate) fn rare_situations(hosts: &[Host], oracle: &Oracle, node: &NodeState)
     let mut blocks = BTreeSet::new();
     let mut last_blocks = paths.into_iter().filter_map(|path| oracle.block(*path));
     let has_collision = last_blocks.any(|block| !blocks.insert(block));
+    let has_cut_tombstones = node.state.tombstone_watermark > Timestamp::ZERO;
     let waits_for_clock = running(hosts).any(|(_, node)| node.waits_for_clock());
 
     let mut findings = Findings::default();
     findings.count_if(has_collision, "hash-collision");
-    findings.count_if(
-        node.state.tombstone_watermark > Timestamp::ZERO,
-        "tombstone-cut",
-    );
+    findings.count_if(has_cut_tombstones, "tombstone-cut");
     findings.count_if(waits_for_clock, "held-for-clock");
     findings.count_if(!oracle.is_exact(), "inexact");
     findings

@@ -116,12 +116,8 @@ impl ReportChecker {
         let mesh_truth = self.mesh_truth(scene, oracle, (host, node), process, &view);
 
         let mut violations = invariants::check_status(&status, &status_truth);
-        violations.extend(invariants::check_mesh_view(
-            &status,
-            &view,
-            is_converged,
-            &mesh_truth,
-        ));
+        let in_view = invariants::check_mesh_view(&status, &view, is_converged, &mesh_truth);
+        violations.extend(in_view);
         violations
     }
 
@@ -221,10 +217,8 @@ impl ReportChecker {
         let resumed_us = self.resumed.get(&receiver.index).unwrap_or(&0);
 
         let clock = &receiver.clock;
-        Some(
-            (clock.oscillator_us(now_us) - clock.oscillator_us(*arrived_us.max(resumed_us)))
-                / 1_000,
-        )
+        let since_us = clock.oscillator_us(*arrived_us.max(resumed_us));
+        Some((clock.oscillator_us(now_us) - since_us) / 1_000)
     }
 
     /// Returns the states that a peer may have had when it sent the frame that arrived `age_ms` ago. There are several if the

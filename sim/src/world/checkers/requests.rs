@@ -1,9 +1,9 @@
 //! [`RequestCheckers`] holds the checkers of the request path, and calls each of them at the right moments. Requests are
 //! identified by their `id` in the [`Service`](crate::world::traffic::Service).
 
-use covey_router::{Rejection, Router};
+use covey_router::Rejection;
 
-use super::audit::Audit;
+use super::audit::{Audit, Audited};
 use super::scene::RequestScene;
 use super::scheduling::{self, SchedulingChecker};
 use super::stability::Stability;
@@ -57,8 +57,8 @@ impl RequestCheckers {
         let is_needless = self.rejections.is_some() && rejections::has_unlimited_worker(scene, id);
         findings.count_if(is_needless, "request-waited-without-stated-slots");
 
-        if let Some(router) = audited_router(scene, id) {
-            findings.add(self.audit.on_wait(scene, &self.stability, id, router));
+        if let Some(audited) = Audited::new(scene, &self.stability, id) {
+            findings.add(self.audit.on_wait(audited));
         }
         findings
     }
@@ -74,11 +74,10 @@ impl RequestCheckers {
             recorded.push(rejections::describe(scene, id, rejection));
         }
 
-        let Some(router) = audited_router(scene, id) else {
+        let Some(audited) = Audited::new(scene, &self.stability, id) else {
             return Findings::default();
         };
-        self.audit
-            .on_rejection(scene, &self.stability, id, router, rejection)
+        self.audit.on_rejection(audited, rejection)
     }
 
     /// Checks a request that has got a worker.
@@ -100,8 +99,8 @@ impl RequestCheckers {
         if !scene.timeline.is_checked() {
             return findings;
         }
-        if let Some(router) = audited_router(scene, id) {
-            self.audit.on_sent(scene, id, worker, router);
+        if let Some(audited) = Audited::new(scene, &self.stability, id) {
+            self.audit.on_sent(audited, worker);
         }
 
         let client = scene.service.client(id);
@@ -124,7 +123,7 @@ impl RequestCheckers {
 
     /// Returns what a request's router has published to the mesh, or `None` if the request is not audited.
     pub(crate) fn published(scene: RequestScene, id: usize) -> Option<Published> {
-        let router = audited_router(scene, id)?;
+        let router = scene.audited_router(id)?;
         Some(Published {
             placements: router.link().placements(),
             pending: router.pending_prompts().current,
@@ -160,17 +159,4 @@ impl RequestCheckers {
     pub(crate) fn check_usage(&mut self, scene: RequestScene) -> Vec<Violation> {
         self.scheduling.check_usage(scene, &self.stability)
     }
-}
-
-/// Returns the router of a request's gateway, or `None` if it has no router or checks are disabled.
-fn audited_router(scene: RequestScene<'_>, id: usize) -> Option<&Router> {
-    if !scene.timeline.is_checked() {
-        return None;
-    }
-    Some(
-        &scene.hosts[scene.service[id].gateway]
-            .router
-            .as_ref()?
-            .router,
-    )
 }

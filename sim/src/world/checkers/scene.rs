@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use covey_mesh::node::Node;
+use covey_router::Router;
 
 use super::history::WorkerHistory;
 use crate::check::invariants::Query;
@@ -30,6 +31,12 @@ impl<'a> Scene<'a> {
     pub(crate) fn healthy(self) -> impl Iterator<Item = (&'a Host, &'a Node)> {
         running(self.hosts).filter(|(host, _)| self.timeline.is_healthy(host.index))
     }
+
+    /// Returns the [healthy](Self::healthy) gateways whose replica ID differs from that of `node`.
+    pub(crate) fn healthy_peers(self, node: &Node) -> impl Iterator<Item = (&'a Host, &'a Node)> {
+        self.healthy()
+            .filter(|(_, peer)| peer.replica_id() != node.replica_id())
+    }
 }
 
 /// What the checks of the request path see.
@@ -47,6 +54,12 @@ impl<'a> RequestScene<'a> {
     /// Returns the name of a request's gateway.
     pub(crate) fn gateway_name(self, id: usize) -> &'a str {
         self.hosts[self.service[id].gateway].name.as_str()
+    }
+
+    /// Returns the router of a request's gateway, or `None` if it has no router or checks are disabled.
+    pub(crate) fn audited_router(self, id: usize) -> Option<&'a Router> {
+        let hosted = self.hosts[self.service[id].gateway].router.as_ref()?;
+        self.timeline.is_checked().then_some(&hosted.router)
     }
 
     /// Returns when a worker's engine last started or stopped, or when a gateway's trouble with it ends if that is later.

@@ -133,11 +133,8 @@ impl SchedulingChecker {
         let mut backlogs = BTreeMap::new();
         for request in service.in_flight.values() {
             let client = service.clients.plan(&request.sent);
-            let mut pool = scene
-                .fleet
-                .groups
-                .iter()
-                .filter(|group| group.model == client.model);
+            let groups = &scene.fleet.groups;
+            let mut pool = groups.iter().filter(|group| group.model == client.model);
 
             // Other requests need a particular worker, or are charged for more than their tokens.
             let takes_any_slot = request.awaits_first_attempt()

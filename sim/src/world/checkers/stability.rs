@@ -23,11 +23,8 @@ pub(crate) struct Stability {
 
 impl Stability {
     pub(crate) fn new(plan: &Plan) -> Self {
-        let delays_us = plan
-            .network
-            .overrides
-            .iter()
-            .filter_map(|link| link.delay_us);
+        let overrides = &plan.network.overrides;
+        let delays_us = overrides.iter().filter_map(|link| link.delay_us);
         let longest_us = delays_us.max().filter(|_| plan.has_zoned_requests());
         Self {
             zone_delay_us: longest_us.unwrap_or(0).min(ZONE_DELAY_US_MAX),
@@ -49,13 +46,11 @@ impl Stability {
             self.mesh_fault_us = now_us;
         }
 
-        for host in scene
-            .hosts
-            .iter()
-            .filter(|host| host.active_router().is_none())
-        {
-            self.mesh_fault_us = now_us;
-            self.inactive_us[host.index] = now_us;
+        for host in scene.hosts {
+            if host.active_router().is_none() {
+                self.mesh_fault_us = now_us;
+                self.inactive_us[host.index] = now_us;
+            }
         }
         for (worker, unlisted_us) in self.unlisted_us.iter_mut().enumerate() {
             if scene.fleet[worker].listed_by != u64::MAX {

@@ -49,11 +49,8 @@ impl<'a> Discovery<'a> {
     /// Reports to a gateway whether it lists a worker, unless discovery has removed the worker.
     pub(crate) fn report_listing(&mut self, gateway: usize, worker: usize) {
         if !self.fleet[worker].is_removed {
-            self.set_listed(
-                gateway,
-                self.fleet.ids.get(worker),
-                self.fleet.lists(gateway, worker),
-            );
+            let is_listed = self.fleet.lists(gateway, worker);
+            self.set_listed(gateway, self.fleet.ids.get(worker), is_listed);
         }
     }
 
@@ -68,11 +65,8 @@ impl<'a> Discovery<'a> {
 
     /// Tells a node whether it can subscribe to a worker, which requires the worker to be in its configuration.
     pub(crate) fn report_feed(&mut self, gateway: usize, worker: usize) {
-        self.set_readable(
-            gateway,
-            self.fleet.ids.get(worker),
-            self.fleet.lists(gateway, worker),
-        );
+        let can_read = self.fleet.lists(gateway, worker);
+        self.set_readable(gateway, self.fleet.ids.get(worker), can_read);
     }
 
     /// Tells a node whether it can read a worker's KV events, if the plan has any.
@@ -158,10 +152,8 @@ impl<'a> Discovery<'a> {
         let is_there = !fleet[worker].is_down && !fleet[worker].is_removed;
         let is_cut_off = inferred.is_none() && fleet.zones.path(gateway, worker).is_cut();
         let is_answered = is_there && !is_cut_off && fleet.lists(gateway, worker);
-        let Some(node) = self.mesh.hosts[gateway]
-            .active_node()
-            .filter(|_| is_answered)
-        else {
+        let node = self.mesh.hosts[gateway].active_node();
+        let Some(node) = node.filter(|_| is_answered) else {
             return;
         };
 

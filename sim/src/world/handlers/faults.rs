@@ -238,16 +238,14 @@ impl Faults<'_> {
         reason = "`inject` handles the other faults"
     )]
     fn inject_in_service(&mut self, fault: Fault) {
-        let Some(Service {
-            clients, engines, ..
-        }) = self.service.as_deref_mut()
-        else {
+        let Some(service) = self.service.as_deref_mut() else {
             return;
         };
+        let engines = &mut service.engines;
         let timeline = &mut *self.timeline;
 
         match fault {
-            Fault::Surge { percent } => clients.surge_percent += percent,
+            Fault::Surge { percent } => service.clients.surge_percent += percent,
             Fault::SlowDown { worker, percent } => engines[worker].slow_down(percent),
             Fault::MemoryShortage {
                 running_max,
@@ -298,9 +296,7 @@ impl Faults<'_> {
                     PathFault::Forbidden => "path-forbidden",
                     PathFault::Status(_) => "worker-failing",
                 });
-                if for_ms >= 60_000 {
-                    timeline.count("path-fault-long");
-                }
+                timeline.count_if(for_ms >= 60_000, "path-fault-long");
             }
             Fault::BlockOwner { worker, for_ms } => {
                 if let Some(&gateway) = self.owners(worker).first() {
@@ -458,11 +454,8 @@ impl Faults<'_> {
 
         let steps = isolate_order.len() as u64;
         for (isolate_step, node) in (0..).zip(isolate_order) {
-            let heal_step = heal_order
-                .iter()
-                .take_while(|other| **other != node)
-                .count();
-            let for_ms = (steps + heal_step as u64 - isolate_step) * step_ms;
+            let healed_earlier = heal_order.iter().take_while(|other| **other != node);
+            let for_ms = (steps + healed_earlier.count() as u64 - isolate_step) * step_ms;
             let cut = Cut::Isolate { node };
             self.follow_up(isolate_step * step_ms, FollowUp::Cut { cut, for_ms });
         }
@@ -480,20 +473,16 @@ impl Faults<'_> {
         let has_faults = !self.timeline.is_recovering();
 
         // A cut loses messages, so a subscription breaks when TCP keepalive notices the cut, or else when it ends.
-        for (gateway, worker) in
-            self.fleet
-                .zones
-                .update_paths(network, has_faults, self.timeline.now_us)
-        {
+        let now_us = self.timeline.now_us;
+        for (gateway, worker) in self.fleet.zones.update_paths(network, has_faults, now_us) {
             self.timeline.count("zone-cut-off");
             let is_cut = self.fleet.zones.path(gateway, worker).is_cut();
             let delay_us = if is_cut { KEEPALIVE_TIMEOUT_US } else { 1 };
             self.break_subscription(gateway, worker, delay_us);
         }
 
-        self.mesh
-            .links
-            .follow_paths(self.timeline, &self.mesh.hosts);
+        let Mesh { hosts, links, .. } = self.mesh;
+        links.follow_paths(self.timeline, hosts);
     }
 
     fn break_subscription(&mut self, gateway: usize, worker: usize, delay_us: u64) {
@@ -523,10 +512,8 @@ impl Faults<'_> {
             return;
         }
 
-        self.mesh
-            .checkers
-            .reports
-            .record_resume(self.timeline.now_us, gateway);
+        let reports = &mut self.mesh.checkers.reports;
+        reports.record_resume(self.timeline.now_us, gateway);
         self.mesh.handle(self.timeline, gateway, Input::Elapsed);
         while let Some(input) = self.mesh.hosts[gateway].postponed.pop_front() {
             self.mesh.handle(self.timeline, gateway, input);
@@ -558,20 +545,17 @@ impl Faults<'_> {
 
     /// Switches a gateway to or from a wire version that its peers cannot parse. A switch breaks all its links.
     pub(crate) fn set_newer_version(&mut self, gateway: usize, is_newer: bool) {
-        if std::mem::replace(&mut self.mesh.hosts[gateway].is_newer, is_newer) != is_newer {
-            for peer in self.mesh.links.others(gateway) {
-                self.mesh
-                    .links
-                    .break_link(self.timeline, gateway, peer, CLOSE_US);
+        let Mesh { hosts, links, .. } = self.mesh;
+        if std::mem::replace(&mut hosts[gateway].is_newer, is_newer) != is_newer {
+            for peer in links.others(gateway) {
+                links.break_link(self.timeline, gateway, peer, CLOSE_US);
             }
         }
     }
 
     /// Steps a gateway's wall clock by `ms`, and wakes its node so that it notices.
     fn step_clock(&mut self, gateway: usize, ms: i64) {
-        if ms.abs() > TEN_YEARS_MS {
-            self.timeline.count("clock-far");
-        }
+        self.timeline.count_if(ms.abs() > TEN_YEARS_MS, "clock-far");
         self.mesh.hosts[gateway].clock.step(ms);
         self.mesh.handle(self.timeline, gateway, Input::Elapsed);
     }
@@ -584,10 +568,8 @@ impl Faults<'_> {
             self.mesh.handle(self.timeline, node, down);
 
             let for_us = for_ms * 1_000;
-            let delay_us = self
-                .mesh
-                .links
-                .member_delay_us(self.timeline, for_us, for_us);
+            let links = &mut self.mesh.links;
+            let delay_us = links.member_delay_us(self.timeline, for_us, for_us);
             let member = Member::Up(replica_id);
             self.timeline
                 .after(delay_us, LinkEvent::Member { node, member });

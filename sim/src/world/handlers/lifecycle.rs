@@ -19,7 +19,7 @@ use super::subscriptions::Subscriptions;
 use super::transport::Transport;
 use super::{processes, routers};
 use crate::scenario::{Defect, Fault};
-use crate::world::checkers::RequestCheckers;
+use crate::world::checkers::{RequestCheckers, repair_ms};
 use crate::world::event::{Event, FollowUp, LinkEvent};
 use crate::world::hosts::{Host, Shutdown, Stage};
 use crate::world::signal::{FeedSignal, Signal};
@@ -113,15 +113,10 @@ impl Lifecycle<'_> {
             let action = self.faults().apply_defect(broken);
             self.perform(action);
         }
-        let Mesh {
-            hosts,
-            links,
-            checkers,
-            ..
-        } = self.mesh;
-        checkers
-            .deadline
-            .allow_repairs(&self.timeline.plan, hosts, links);
+
+        // The replicas may need repairs before they can converge.
+        let repair_ms = repair_ms(&self.timeline.plan, &self.mesh.hosts, &self.mesh.links);
+        self.mesh.checkers.deadline.bound_ms += repair_ms;
     }
 
     // Gateways
@@ -135,10 +130,8 @@ impl Lifecycle<'_> {
 
         let zone = self.fleet.zones.gateway_setting(gateway);
         let replica_id = processes::start(self.timeline, self.mesh, gateway, zone);
-        if let Some(service) = self
-            .service
-            .as_ref()
-            .filter(|service| service.baseline.is_none())
+        if let Some(service) = &self.service
+            && service.baseline.is_none()
         {
             let router = routers::create(self.timeline, self.fleet, service, gateway, replica_id);
             self.mesh.hosts[gateway].router = Some(router);

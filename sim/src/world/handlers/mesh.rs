@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use covey_crdt::change::{Change, FeedView};
-use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
+use covey_crdt::change::Change;
+use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_events::subscriber::Input as SubscriberInput;
 use covey_mesh::class::Class;
 use covey_mesh::host::Host as _;
 use covey_mesh::input::{Input, Local, MonoTime};
@@ -21,7 +22,7 @@ use crate::check::invariants::{self, PendingSet, Violation};
 use crate::network::Route;
 use crate::scenario::Plan;
 use crate::world::checkers::{MeshCheckers, ProcessMemory};
-use crate::world::hosts::{Announcements, Host, HostedRouter};
+use crate::world::hosts::{Announcements, Host};
 use crate::world::links::{CLOSE_US, Links};
 use crate::world::meters::MeshMeter;
 use crate::world::signal::Signal;
@@ -30,8 +31,8 @@ use crate::world::timeline::Timeline;
 /// A node's output for one of its subscribers.
 pub(crate) enum FeedTask {
     Command(FeedCommand),
-    Feed(WorkerId, Option<FeedView>),
-    Incarnation(WorkerId, Incarnation),
+    /// Tells a worker's subscriber about a change in the replica.
+    Notify(WorkerId, SubscriberInput),
 }
 
 /// A snapshot of a running gateway, like a virtual machine snapshot.
@@ -118,16 +119,15 @@ impl Mesh {
     /// Samples a router's load, in-flight prompts and shared registers, and passes the changes to its node.
     pub(crate) fn sample_router(&mut self, timeline: &mut Timeline, gateway: usize) {
         let host = &mut self.hosts[gateway];
-        if host.is_paused() {
-            return host.router.iter_mut().for_each(HostedRouter::skip_sample);
+        let is_paused = host.is_paused();
+        let Some(router) = &mut host.router else {
+            return;
+        };
+        if is_paused {
+            return router.skip_sample();
         }
 
-        for update in host
-            .router
-            .as_mut()
-            .map(HostedRouter::sample)
-            .unwrap_or_default()
-        {
+        for update in router.sample() {
             let announced = &mut self.hosts[gateway].announced;
             if let Local::Load { worker, load } = &update {
                 announced.loads.insert(worker.clone(), *load);
@@ -140,10 +140,8 @@ impl Mesh {
                 && timeline.is_checked()
             {
                 let routed = sets.iter().map(|(worker, hashes)| {
-                    (
-                        worker.clone(),
-                        PendingSet::Routed(hashes.iter().copied().collect()),
-                    )
+                    let set = PendingSet::Routed(hashes.iter().copied().collect());
+                    (worker.clone(), set)
                 });
                 announced.pending = routed.collect();
                 self.checkers.record_pending(&self.hosts[gateway]);
@@ -161,10 +159,10 @@ impl Mesh {
             propagation.observe_turn(gateway, node, timeline.now_us);
         }
         if timeline.is_checked() {
-            timeline.report(
-                self.checkers
-                    .check_writes(timeline, &self.hosts, gateway, node),
-            );
+            let found = self
+                .checkers
+                .check_writes(timeline, &self.hosts, gateway, node);
+            timeline.report(found);
         }
 
         self.execute_outputs(timeline, gateway);
@@ -290,13 +288,10 @@ impl Mesh {
 
         if timeline.is_checked() {
             timeline.count(coverage_counters::for_mesh_event(event));
-            timeline.report(self.checkers.on_event(
-                timeline,
-                &self.hosts,
-                &self.links,
-                gateway,
-                event,
-            ));
+            let found = self
+                .checkers
+                .on_event(timeline, &self.hosts, &self.links, gateway, event);
+            timeline.report(found);
         }
     }
 
@@ -312,13 +307,15 @@ impl Mesh {
 
     fn queue_for_subscriber(&mut self, now_us: u64, gateway: usize, change: &Change) {
         if let Change::Worker(view) = change {
-            let task = FeedTask::Incarnation(view.worker.clone(), view.incarnation.clone());
+            let input = SubscriberInput::Incarnation(view.incarnation.clone());
+            let task = FeedTask::Notify(view.worker.clone(), input);
             self.feed_tasks.push_back((gateway, task));
         }
         let Change::Feed { worker, feed } = change else {
             return;
         };
-        let task = FeedTask::Feed(worker.clone(), feed.as_deref().cloned());
+        let input = SubscriberInput::Feed(feed.as_deref().cloned());
+        let task = FeedTask::Notify(worker.clone(), input);
         self.feed_tasks.push_back((gateway, task));
 
         if let (Some(feed), Some(node)) = (feed, &self.hosts[gateway].node) {
@@ -351,10 +348,8 @@ impl Mesh {
         self.finish_turn(timeline, gateway);
 
         if had_workers {
-            timeline.report(MeshCheckers::check_kept_replica(
-                &self.hosts[gateway],
-                reason,
-            ));
+            let host = &self.hosts[gateway];
+            timeline.report(MeshCheckers::check_kept_replica(host, reason));
         }
     }
 }

@@ -17,9 +17,7 @@ pub(crate) fn schedule_opening(
     links: &mut Links,
     random_traffic: &mut RandomTraffic,
 ) {
-    if !timeline.plan.starts_ms.is_empty() {
-        timeline.count("joint-start");
-    }
+    timeline.count_if(!timeline.plan.starts_ms.is_empty(), "joint-start");
 
     let mut random = Random::new(timeline.plan.seed, "starting");
     for node in 0..timeline.plan.nodes {
@@ -30,10 +28,8 @@ pub(crate) fn schedule_opening(
         // Saves are staggered evenly across gateways.
         if let Some(saves) = timeline.plan.saves {
             let offset_ms = saves.interval_ms * node as u64 / timeline.plan.nodes as u64;
-            timeline.at(
-                (saves.interval_ms + offset_ms) * 1_000,
-                Event::Save { node },
-            );
+            let first_save_us = (saves.interval_ms + offset_ms) * 1_000;
+            timeline.at(first_save_us, Event::Save { node });
         }
         if timeline.plan.has_mesh() {
             links.start_dialing(timeline, node);
@@ -47,9 +43,7 @@ pub(crate) fn schedule_opening(
         timeline.schedule_faults();
     }
     for nth in 0..timeline.plan.slow.len() {
-        timeline.at(
-            timeline.plan.slow[nth].every_ms * 1_000,
-            FollowUp::Stall { nth },
-        );
+        let first_stall_us = timeline.plan.slow[nth].every_ms * 1_000;
+        timeline.at(first_stall_us, FollowUp::Stall { nth });
     }
 }

@@ -83,7 +83,8 @@ pub(crate) fn leave(timeline: &mut Timeline, mesh: &mut Mesh, gateway: usize) {
 
 /// Takes a snapshot of a gateway's machine. Returns `None` if the gateway is not running, or is about to exit.
 pub(crate) fn snapshot(now_us: u64, mesh: &Mesh, gateway: usize) -> Option<Box<MachineSnapshot>> {
-    let (host, links) = (&mesh.hosts[gateway], &mesh.links);
+    let host = &mesh.hosts[gateway];
+    let links = &mesh.links;
     let node = host.node.clone().filter(|_| !host.is_leaving())?;
 
     // Collect every peer that the node believes to be connected, even if the link has already broken.

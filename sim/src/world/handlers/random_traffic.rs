@@ -48,14 +48,11 @@ impl RandomTraffic {
 
     /// Schedules a gateway's first probes and its first load.
     pub(crate) fn start(&mut self, timeline: &mut Timeline, fleet: &mut Fleet, node: usize) {
-        timeline.at(
-            fleet.probe_random.between(1_000, 400_000),
-            Event::Probe { node },
-        );
-        timeline.at(
-            self.load_random.between(1_000, 900_000),
-            Event::Load { node },
-        );
+        let probe_us = fleet.probe_random.between(1_000, 400_000);
+        timeline.at(probe_us, Event::Probe { node });
+
+        let load_us = self.load_random.between(1_000, 900_000);
+        timeline.at(load_us, Event::Load { node });
     }
 
     /// Makes a random gateway write a placement, and schedules the next one.

@@ -3,9 +3,9 @@
 //! Gateways share the probing work: a worker's *owners* probe it on behalf of the whole mesh. `worker` is the simulator's index,
 //! while `entry` is the router's record of a worker.
 
-use covey_crdt::id::ReplicaId;
+use covey_crdt::id::{BootId, ReplicaId};
 use covey_mesh::input::{Local, counted_restarts};
-use covey_router::probes::{Action, EngineProcess, PING_TIMEOUT, Ping, Probe, ProbeRequest, Reply};
+use covey_router::probes::{Action, PING_TIMEOUT, Ping, Probe, ProbeRequest, Reply};
 use covey_router::workers::{Check, Worker};
 use covey_router::{Clock, Instant, REGISTERS_SETTLE, Router, TICK, micros};
 
@@ -55,7 +55,9 @@ pub(crate) fn create(
 
     // The low bits of a replica ID are random.
     let seed = replica_id.0 as u64 ^ serving.map_or(0, |serving| serving.router_seed);
-    let hosted = HostedRouter::new(config, seed, clock, replica_id, probing);
+    let router =
+        Router::new(config, seed, clock).expect("the router configuration should be valid");
+    let hosted = HostedRouter::new(router, replica_id, probing);
     if timeline.is_checked() {
         hosted.router.enable_invariant_checks();
     }
@@ -167,7 +169,7 @@ impl Routers<'_> {
                 }
                 // The boot ID takes the same path as in plans without routers, which can delay it or reach another engine.
                 (Action::Publish(process), Some(worker)) if self.fleet.omits_start_time(worker) => {
-                    self.check_restart_count(worker, &mut task.witness, &process);
+                    self.check_restart_count(worker, &mut task.witness, &process.boot_id);
                     self.discovery().probe(gateway, worker, Some(process));
                 }
                 (Action::Publish(_), Some(worker)) => self.discovery().probe(gateway, worker, None),
@@ -239,13 +241,11 @@ impl Routers<'_> {
             Probe::Models => endpoints::models(group),
             Probe::ServerInfo => endpoints::server_info(group, request.path),
             Probe::Metrics => {
-                let report = self
-                    .service
-                    .engines
-                    .metrics(self.timeline.now_us, self.fleet, worker);
-                report
-                    .as_ref()
-                    .map_or(Reply::ConnectionFailed, endpoints::metrics)
+                let engines = &self.service.engines;
+                let report = engines.metrics(self.timeline.now_us, self.fleet, worker);
+                report.map_or(Reply::ConnectionFailed, |report| {
+                    endpoints::metrics(&report)
+                })
             }
         }
     }
@@ -330,15 +330,10 @@ impl Routers<'_> {
     }
 
     /// Has the restart count that a gateway publishes checked (I16).
-    fn check_restart_count(
-        &mut self,
-        worker: usize,
-        witness: &mut Witness,
-        process: &EngineProcess,
-    ) {
+    fn check_restart_count(&mut self, worker: usize, witness: &mut Witness, boot_id: &BootId) {
         let seen = std::mem::take(witness);
         let scrape = Scrape {
-            counted: counted_restarts(process.boot_id.as_str())
+            counted: counted_restarts(boot_id.as_str())
                 .expect("an engine without a start time should have a restart count"),
             at_start: seen.at_start.unwrap_or_default(),
             at_end: self.restart_truth(worker),

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use covey_crdt::change::FeedView;
 use covey_crdt::hash::HashKey;
 use covey_crdt::id::{ReplicaId, WorkerId};
-use covey_events::Event as KvEvent;
 use covey_events::subscriber::{Input, Output, Subscriber, SubscriberConfig};
 use covey_mesh::input::Local;
 use covey_mesh::output::FeedCommand;
@@ -16,13 +15,12 @@ use covey_mesh::subscriber::{FeedReport, Role};
 
 use super::discovery::Discovery;
 use super::mesh::{FeedTask, Mesh};
-use crate::caches::LaneBlock;
 use crate::check::coverage_counters;
 use crate::world::event::Event;
 use crate::world::hosts::Subscription;
 use crate::world::signal::{FeedSignal, SubscriberSignal};
 use crate::world::timeline::Timeline;
-use crate::world::workers::{Feeds, Fleet, Published};
+use crate::world::workers::{Feeds, Fleet, KvBatch, Published};
 
 /// The minimum time to establish a subscription.
 const CONNECT_US_MIN: u64 = 2_000;
@@ -57,17 +55,10 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Publishes the events of an engine that serves clients. `blocks` is the resulting cache content.
-    pub(crate) fn publish_events(
-        &mut self,
-        worker: usize,
-        events: Vec<KvEvent>,
-        blocks: Vec<LaneBlock>,
-    ) {
-        let batch = self
-            .feeds
-            .record(&self.fleet.ids.get(worker), events, blocks);
-        self.publish(worker, batch);
+    /// Publishes the events of an engine that serves clients.
+    pub(crate) fn publish_events(&mut self, worker: usize, batch: KvBatch) {
+        let published = self.feeds.record(&self.fleet.ids.get(worker), batch);
+        self.publish(worker, published);
     }
 
     /// Sends a batch to a worker's connected subscribers, with random loss, duplication and delay. Messages keep their order.
@@ -75,24 +66,19 @@ impl Subscriptions<'_> {
         let id = self.fleet.ids.get(worker);
         let now_us = self.timeline.now_us;
         for host in &mut self.mesh.hosts {
-            if !host
-                .subscriptions
-                .get(&worker)
-                .is_some_and(|subscription| subscription.is_connected)
-            {
+            let subscription = host.subscriptions.get_mut(&worker);
+            let Some(subscription) = subscription.filter(|current| current.is_connected) else {
                 continue;
-            }
+            };
 
             let sent_us = now_us + self.fleet.zones.path(host.index, worker).delay_us;
-            for delay_us in self.feeds.draw_delays_us() {
-                let last_us = &mut host
-                    .subscriptions
-                    .get_mut(&worker)
-                    .expect("the subscription should exist")
-                    .last_us;
-                *last_us = (sent_us + delay_us).max(*last_us + 1);
+            let mut delays_us = self.feeds.draw_delays_us();
+            for delay_us in &mut delays_us {
+                subscription.last_us = (sent_us + *delay_us).max(subscription.last_us + 1);
+                *delay_us = subscription.last_us - now_us;
+            }
 
-                let delay_us = *last_us - now_us;
+            for delay_us in delays_us {
                 let message = FeedSignal::Message(self.feeds.batch(&id, seq, &events));
                 host.signal(self.timeline, worker, delay_us, message);
             }
@@ -101,7 +87,8 @@ impl Subscriptions<'_> {
 
     /// Delivers a signal to its subscriber, and executes the resulting outputs.
     pub(crate) fn deliver(&mut self, event: Box<SubscriberSignal>) {
-        let (gateway, worker) = (event.node, event.worker);
+        let gateway = event.node;
+        let worker = event.worker;
         let now_us = self.timeline.now_us;
         let host = &mut self.mesh.hosts[gateway];
 
@@ -153,13 +140,10 @@ impl Subscriptions<'_> {
             }
             FeedSignal::Timer => {
                 // Ignore a timer event that was superseded.
-                if subscription
-                    .timer_us
-                    .take_if(|timer_us| *timer_us <= now_us)
-                    .is_none()
-                {
+                if subscription.timer_us.is_none_or(|at_us| at_us > now_us) {
                     return;
                 }
+                subscription.timer_us = None;
                 self.input(gateway, worker, Input::Elapsed);
             }
             FeedSignal::Report => {
@@ -187,10 +171,7 @@ impl Subscriptions<'_> {
                 FeedTask::Command(FeedCommand::OpenGeneration { worker }) => {
                     self.notify(gateway, &worker, Input::StartGeneration)
                 }
-                FeedTask::Feed(worker, feed) => self.notify(gateway, &worker, Input::Feed(feed)),
-                FeedTask::Incarnation(worker, incarnation) => {
-                    self.notify(gateway, &worker, Input::Incarnation(incarnation))
-                }
+                FeedTask::Notify(worker, input) => self.notify(gateway, &worker, input),
             }
         }
     }
@@ -220,12 +201,9 @@ impl Subscriptions<'_> {
         };
 
         let subscriber = self.subscriber(gateway, index);
-        let state = subscriber
-            .and_then(|subscriber| subscriber.export())
-            .map(Bytes::from);
-        if state.is_some() {
-            self.timeline.count("hand-off");
-        }
+        let state = subscriber.and_then(|subscriber| subscriber.export());
+        let state = state.map(Bytes::from);
+        self.timeline.count_if(state.is_some(), "hand-off");
         self.submit(gateway, Local::HandOff { to, worker, state });
     }
 
@@ -284,23 +262,16 @@ impl Subscriptions<'_> {
         }
 
         let wait_us = self.feeds.delivery_random.between(wait_us_min, wait_us_max);
-        let round_trip_us = 2 * self.fleet.zones.path(gateway, worker).delay_us;
-        self.signal(
-            gateway,
-            worker,
-            wait_us + round_trip_us,
-            FeedSignal::Connected,
-        );
+        let delay_us = wait_us + 2 * self.fleet.zones.path(gateway, worker).delay_us;
+        self.signal(gateway, worker, delay_us, FeedSignal::Connected);
     }
 
     /// Serves a subscriber's request for the batches from sequence number `from`. During the fault phase, the answer may be lost.
     fn replay(&mut self, gateway: usize, worker: usize, ask: u64, from: u64) {
         let id = self.fleet.ids.get(worker);
         let round_trip_us = 2 * self.fleet.zones.path(gateway, worker).delay_us;
-        for (delay_us, signal) in self
-            .feeds
-            .replay(&id, ask, from, self.timeline.is_recovering())
-        {
+        let is_reliable = self.timeline.is_recovering();
+        for (delay_us, signal) in self.feeds.replay(&id, ask, from, is_reliable) {
             self.signal(gateway, worker, round_trip_us + delay_us, signal);
         }
     }

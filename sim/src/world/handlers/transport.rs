@@ -7,6 +7,7 @@ use covey_mesh::input::{Input, Link, Member};
 use super::mesh::Mesh;
 use crate::network::Route;
 use crate::world::event::LinkEvent;
+use crate::world::links::{CLOSE_US, idle_timeout_us};
 use crate::world::timeline::Timeline;
 
 /// Once a working link is this old, a new connection with the same replica ID can no longer replace it.
@@ -33,12 +34,25 @@ impl Transport<'_> {
                 one,
                 other,
                 since_us,
-            } => links.on_timeout(self.timeline, one, other, since_us),
+            } => {
+                // The link breaks only if it has been continuously silent.
+                if links.network.is_up(one, other)
+                    && links.network.silent_since_us(one, other) == Some(since_us)
+                {
+                    self.timeline.count("link-timeout");
+                    links.break_link(self.timeline, one, other, idle_timeout_us(self.timeline));
+                }
+            }
             LinkEvent::LinkClosed {
                 one,
                 other,
                 connection,
-            } => links.on_closed(self.timeline, one, other, connection),
+            } => {
+                // The gateways may have reconnected since the graceful close began.
+                if links.network.connection(one, other) == connection {
+                    links.break_link(self.timeline, one, other, CLOSE_US);
+                }
+            }
             LinkEvent::LinkDown {
                 node,
                 replica_id,
@@ -66,20 +80,14 @@ impl Transport<'_> {
 
     /// Delivers a route's next frame, if it can get through.
     pub(crate) fn deliver(&mut self, route: Route) {
-        let Mesh {
-            hosts,
-            links,
-            checkers,
-            ..
-        } = self.mesh;
+        let Mesh { hosts, links, .. } = self.mesh;
         let Route { from, to, class } = route;
         let Some(frame) = links.receive(self.timeline, route, &hosts[to]) else {
             return;
         };
         if self.timeline.is_checked() {
-            checkers
-                .reports
-                .record_arrival(self.timeline.now_us, to, &frame);
+            let reports = &mut self.mesh.checkers.reports;
+            reports.record_arrival(self.timeline.now_us, to, &frame);
         }
 
         // Every working link carries control frames regularly, so they stand in for the driver's periodic measurement.
@@ -134,10 +142,8 @@ impl Transport<'_> {
     /// ID is taken (rule P12). A recent or silent link is replaced instead.
     fn accept(&mut self, gateway: usize, replica_id: ReplicaId, peer: usize) -> bool {
         let links = &mut self.mesh.links;
-        let Some(incumbent) = links
-            .linked(gateway, replica_id)
-            .filter(|user| *user != peer)
-        else {
+        let linked = links.linked(gateway, replica_id);
+        let Some(incumbent) = linked.filter(|user| *user != peer) else {
             return true;
         };
 

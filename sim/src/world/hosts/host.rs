@@ -38,6 +38,14 @@ pub(crate) struct Announcements {
     pub(crate) pending: LocalPending,
 }
 
+impl Announcements {
+    /// Returns the loads of the workers that have any.
+    pub(crate) fn nonzero_loads(&self) -> impl Iterator<Item = (&WorkerId, &Load)> {
+        let loads = self.loads.iter();
+        loads.filter(|(_, load)| **load != Load::default())
+    }
+}
+
 /// A gateway's subscriber for one worker, and its simulated connection.
 pub(crate) struct Subscription {
     pub(crate) subscriber: Subscriber,
@@ -334,12 +342,8 @@ impl Host {
     }
 
     /// Returns the mesh node, unless the gateway is stopped or suspended.
-    pub(crate) const fn active_node(&self) -> Option<&Node> {
-        if self.is_paused() {
-            None
-        } else {
-            self.node.as_ref()
-        }
+    pub(crate) fn active_node(&self) -> Option<&Node> {
+        self.node.as_ref().filter(|_| !self.is_paused())
     }
 
     /// Queues a discovery, link or membership input until the suspended gateway resumes. Other inputs are dropped,

@@ -36,12 +36,9 @@ impl Wake for Task {
 impl InstantProber {
     /// Wakes the task of every configured worker, which also starts tasks for new workers.
     pub(crate) fn wake_all(&self, router: &Router) {
-        self.wake_queue.lock().extend(
-            router
-                .fleet_snapshot()
-                .workers()
-                .map(|worker| (Instant::ZERO, worker.no())),
-        );
+        for worker in router.fleet_snapshot().workers() {
+            self.wake_queue.lock().insert((Instant::ZERO, worker.no()));
+        }
     }
 
     /// Returns the next due probe and records its start, or returns `None` if no probe is due.

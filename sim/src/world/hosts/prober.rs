@@ -50,16 +50,13 @@ pub(crate) struct ProbeTask {
 
 impl ProbeTask {
     fn new(router: &Arc<Router>, worker: &Arc<Worker>) -> Self {
+        let url = worker.spec().url.clone();
         Self {
             worker: Arc::clone(worker),
             in_flight: Vec::new(),
             witness: Witness::default(),
             truth_at_scrape: None,
-            prober: Prober::new(
-                Arc::clone(router.probes()),
-                worker.spec().url.clone(),
-                vec![Arc::clone(worker)],
-            ),
+            prober: Prober::new(Arc::clone(router.probes()), url, vec![Arc::clone(worker)]),
             is_woken: Arc::default(),
             deadline: Instant::ZERO,
         }

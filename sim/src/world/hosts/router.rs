@@ -14,7 +14,7 @@ use covey_mesh::input::{Local, MonoTime};
 use covey_mesh::load_sample::LoadSample;
 use covey_mesh::node::Node;
 use covey_router::workers::Worker;
-use covey_router::{Clock, Config, IDLE_TICK, MeshHost, Router, Sink, WorkerSpec, micros};
+use covey_router::{Config, IDLE_TICK, MeshHost, Router, Sink, WorkerSpec, micros};
 use covey_status::{Readiness, ReadinessCheck};
 use parking_lot::Mutex;
 
@@ -35,7 +35,7 @@ pub(crate) struct HostedRouter {
     /// Whether the replica has been in sync at least once.
     has_joined: bool,
     readiness: ReadinessCheck,
-    inbox: Arc<Inbox>,
+    inbox: Inbox,
     /// The workers that service discovery reports.
     discovered_workers: BTreeSet<WorkerId>,
     /// Whether `discovered_workers` changed since the router was last configured.
@@ -56,49 +56,34 @@ pub(crate) enum Probing {
     Instant(InstantProber),
 }
 
-/// The state shared between the router and the simulated mesh thread.
-#[derive(Default)]
+/// The state shared between the router and the simulated mesh thread. All clones refer to the same state.
+#[derive(Clone, Default)]
 struct Inbox {
-    ops: Mutex<Vec<Local>>,
-    is_load_changed: AtomicBool,
-    is_joining: AtomicBool,
+    ops: Arc<Mutex<Vec<Local>>>,
+    is_load_changed: Arc<AtomicBool>,
+    is_joining: Arc<AtomicBool>,
 }
 
-struct InboxSink {
-    inbox: Arc<Inbox>,
-}
-
-impl Sink for InboxSink {
+impl Sink for Inbox {
     fn submit(&self, op: Local) -> bool {
-        let mut ops = self.inbox.ops.lock();
-        ops.push(op);
+        self.ops.lock().push(op);
         true
     }
 
     fn load_changed(&self) {
-        self.inbox.is_load_changed.store(true, Ordering::Relaxed);
+        self.is_load_changed.store(true, Ordering::Relaxed);
     }
 
     fn is_joining(&self) -> bool {
-        self.inbox.is_joining.load(Ordering::Relaxed)
+        self.is_joining.load(Ordering::Relaxed)
     }
 }
 
 impl HostedRouter {
-    /// Creates a router with no workers, and connects it to an empty inbox.
-    pub(crate) fn new(
-        config: Config,
-        seed: u64,
-        clock: Clock,
-        replica_id: ReplicaId,
-        probing: Probing,
-    ) -> Self {
-        let router =
-            Router::new(config, seed, clock).expect("the router configuration should be valid");
-        let inbox = Arc::new(Inbox::default());
-        router.link().connect(InboxSink {
-            inbox: Arc::clone(&inbox),
-        });
+    /// Connects a new router to an empty inbox.
+    pub(crate) fn new(router: Arc<Router>, replica_id: ReplicaId, probing: Probing) -> Self {
+        let inbox = Inbox::default();
+        router.link().connect(inbox.clone());
 
         Self {
             host: router.mesh_host(replica_id, None),
@@ -210,10 +195,8 @@ impl HostedRouter {
         let mut loads = Vec::new();
         self.host.sample_load(&mut loads);
         let mut changed = self.last_sample.update(loads, self.host.sample_pending());
-        changed.extend(
-            self.last_sample
-                .update_registers(self.host.sample_registers()),
-        );
+        let registers = self.host.sample_registers();
+        changed.extend(self.last_sample.update_registers(registers));
         changed
     }
 }

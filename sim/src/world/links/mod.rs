@@ -96,10 +96,8 @@ impl Links {
     /// Starts one dial loop between a gateway and each gateway with a lower index.
     pub(crate) fn start_dialing(&mut self, timeline: &mut Timeline, other: usize) {
         for one in 0..other {
-            timeline.at(
-                self.random.between(20_000, 200_000),
-                LinkEvent::Dial { one, other },
-            );
+            let at_us = self.random.between(20_000, 200_000);
+            timeline.at(at_us, LinkEvent::Dial { one, other });
         }
     }
 
@@ -298,35 +296,6 @@ impl Links {
         timeline.at(last_arrival_us.max(timeline.now_us) + 1, closed);
     }
 
-    /// Completes a graceful close, unless the gateways have reconnected in the meantime.
-    pub(crate) fn on_closed(
-        &mut self,
-        timeline: &mut Timeline,
-        one: usize,
-        other: usize,
-        connection: u32,
-    ) {
-        if self.network.connection(one, other) == connection {
-            self.break_link(timeline, one, other, CLOSE_US);
-        }
-    }
-
-    /// Breaks a link if it has been continuously silent since `since_us`.
-    pub(crate) fn on_timeout(
-        &mut self,
-        timeline: &mut Timeline,
-        one: usize,
-        other: usize,
-        since_us: u64,
-    ) {
-        if self.network.is_up(one, other)
-            && self.network.silent_since_us(one, other) == Some(since_us)
-        {
-            timeline.count("link-timeout");
-            self.break_link(timeline, one, other, idle_timeout_us(timeline));
-        }
-    }
-
     /// Breaks a link. Each end notices independently, within `delay_us_max`.
     pub(crate) fn break_link(
         &mut self,
@@ -382,24 +351,14 @@ impl Links {
     }
 
     /// Tells `node` that a peer is alive, after the usual gossip delay of 100 to 600 ms.
-    pub(crate) fn report_up(
-        &mut self,
-        timeline: &mut Timeline,
-        node: usize,
-        replica_id: ReplicaId,
-    ) {
-        let member = Member::Up(replica_id);
+    pub(crate) fn report_up(&mut self, timeline: &mut Timeline, node: usize, peer: ReplicaId) {
+        let member = Member::Up(peer);
         let delay_us = self.member_delay_us(timeline, 100_000, 600_000);
         timeline.after(delay_us, LinkEvent::Member { node, member });
     }
 
     /// Tells `node` that a replica ID is gone, after a failure detection delay of 0.8 to 2 s.
-    pub(crate) fn report_gone(
-        &mut self,
-        timeline: &mut Timeline,
-        node: usize,
-        replica_id: ReplicaId,
-    ) {
+    fn report_gone(&mut self, timeline: &mut Timeline, node: usize, replica_id: ReplicaId) {
         let delay_us = self.member_delay_us(timeline, 800_000, 2_000_000);
         timeline.after(delay_us, LinkEvent::MemberDown { node, replica_id });
     }

@@ -24,13 +24,9 @@ impl Origins {
     /// Records that `worker` computed a request's complete blocks. The final output token is never cached.
     pub(crate) fn record(&mut self, request: &ClientRequest, worker: usize) {
         let blocks = (request.prompt_tokens + request.output_tokens - 1) / self.block_tokens;
-        self.workers.extend(
-            request
-                .blocks
-                .iter()
-                .take(blocks as usize)
-                .map(|id| (*id, Some(worker))),
-        );
+        for id in request.blocks.iter().take(blocks as usize) {
+            self.workers.insert(*id, Some(worker));
+        }
     }
 
     /// Marks all blocks on a stopped worker as lost.

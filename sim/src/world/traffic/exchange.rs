@@ -17,6 +17,7 @@ use covey_router::workers::Worker;
 use covey_router::{
     Decision, Dispatch, End, Failure, Instant, Lease, LimitReached, Rejection, Router,
 };
+use covey_status::own::FinishedRequest;
 use parking_lot::Mutex;
 
 use super::clients::{Clients, Sent};
@@ -47,14 +48,6 @@ pub(crate) struct Exchange {
     response: Response,
     /// Whether the response includes token counts. A stream has them only if the client asks.
     has_usage: bool,
-}
-
-/// The token counts that a gateway read from a response, or estimated.
-#[derive(Default)]
-pub(crate) struct ObservedTokens {
-    pub(crate) prompt: Option<u64>,
-    pub(crate) cached: Option<u64>,
-    pub(crate) output: Option<u64>,
 }
 
 /// A request's waker.
@@ -243,9 +236,7 @@ impl Exchange {
     pub(crate) fn select_prefill(&mut self) -> Option<WorkerId> {
         // A vLLM decode worker can prefill locally, so the request is not rejected if no prefill worker is available.
         self.prefill = self.dispatch.prefill(self.lease.as_mut()?).ok()?;
-        self.prefill
-            .as_ref()
-            .map(|lease| lease.worker().id().clone())
+        Some(self.prefill.as_ref()?.worker().id().clone())
     }
 
     /// Releases the prefill lease if its failure ends the whole attempt. Returns the failure to report for the attempt.
@@ -327,35 +318,28 @@ impl Exchange {
         lease.read(self.response.body(served, detail).as_bytes(), true);
     }
 
-    /// Returns the token counts for the gateway's statistics. All are `None` until the response has been read.
-    pub(crate) fn observed_tokens(&self) -> ObservedTokens {
-        let Some(lease) = self
-            .lease
-            .as_ref()
-            .filter(|lease| lease.output().has_begun())
-        else {
-            return ObservedTokens::default();
+    /// Returns a record for the gateway's statistics that has only the token counts, as read from the response or
+    /// estimated. All are `None` until the response has been read.
+    pub(crate) fn observed_tokens(&self) -> FinishedRequest<'_> {
+        let lease = self.lease.as_ref();
+        let Some(lease) = lease.filter(|lease| lease.output().has_begun()) else {
+            return FinishedRequest::default();
         };
 
         let counts = lease.output().tokens();
-        ObservedTokens {
-            prompt: Some(counts.prompt_tokens(lease.request(), lease.estimated_prompt_tokens())),
-            cached: lease.output().usage().and_then(|usage| usage.cached_tokens),
-            output: Some(counts.output()),
+        let prompt_tokens = counts.prompt_tokens(lease.request(), lease.estimated_prompt_tokens());
+        FinishedRequest {
+            prompt_tokens: Some(prompt_tokens),
+            cached_tokens: lease.output().usage().and_then(|usage| usage.cached_tokens),
+            output_tokens: Some(counts.output()),
+            ..FinishedRequest::default()
         }
     }
 
-    /// Ends a request whose response has been read.
-    pub(crate) fn complete(mut self) {
+    /// Ends the request, and tells the router how its attempt ended.
+    pub(crate) fn finish(mut self, end: End) {
         if let Some(lease) = self.lease.take() {
-            lease.finish(End::Completed);
-        }
-    }
-
-    /// Records that the connection to the worker has broken.
-    pub(crate) fn fail(mut self) {
-        if let Some(lease) = self.lease.take() {
-            lease.finish(End::Failed(Failure::Broken));
+            lease.finish(end);
         }
     }
 }
@@ -385,42 +369,37 @@ fn read_request(
         return (routed, Response::Text(Vec::new()));
     }
 
-    match (plan.bytes_per_token, &request.chat) {
-        (Some(bytes_per_token), Some(chat)) => {
-            let (prompt, response) =
-                request.text(sent.served as u64, block_tokens, bytes_per_token);
-            let body = chat_body(name, chat, &prompt, bytes_per_token);
-            let mut routed = router.read(Some(Api::Chat), &body);
+    let Some(bytes_per_token) = plan.bytes_per_token else {
+        let mut routed = Request::hashed(hash_tokens());
+        routed.api = Some(Api::Completions);
+        routed.model = Some(name.to_owned());
+        return (routed, Response::TokenIds(job.response().into_owned()));
+    };
 
-            // A gateway's tokenizer cannot handle images.
-            if has_tokenizer && routed.prompt.media_bytes == 0 {
-                routed.prompt.set_engine_key(hash_tokens());
-            }
-            let content = String::from_utf8_lossy(&response).into_owned();
-            (routed, Response::Chat(content))
-        }
-        (Some(bytes_per_token), None) => {
-            let (prompt, response) =
-                request.text(sent.served as u64, block_tokens, bytes_per_token);
-            let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(name));
-            let ignored = ignored_text(plan.form, sent.served);
-            let body = [head.as_bytes(), &prompt, &ignored, br#""}"#].concat();
-            let mut routed = router.read(Some(Api::Completions), &body);
+    let (prompt, response) = request.text(sent.served as u64, block_tokens, bytes_per_token);
+    if let Some(chat) = &request.chat {
+        let body = chat_body(name, chat, &prompt, bytes_per_token);
+        let mut routed = router.read(Some(Api::Chat), &body);
 
-            // A real gateway infers this from the chat messages.
-            routed.prompt.is_first_turn = !request.is_followup;
-            if has_tokenizer && ignored.is_empty() {
-                routed.prompt.set_engine_key(hash_tokens());
-            }
-            (routed, Response::Text(response))
+        // A gateway's tokenizer cannot handle images.
+        if has_tokenizer && routed.prompt.media_bytes == 0 {
+            routed.prompt.set_engine_key(hash_tokens());
         }
-        (None, _) => {
-            let mut routed = Request::hashed(hash_tokens());
-            routed.api = Some(Api::Completions);
-            routed.model = Some(name.to_owned());
-            (routed, Response::TokenIds(job.response().into_owned()))
-        }
+        let content = String::from_utf8_lossy(&response).into_owned();
+        return (routed, Response::Chat(content));
     }
+
+    let head = format!(r#"{{"model":{},"prompt":""#, serde_json::json!(name));
+    let ignored = ignored_text(plan.form, sent.served);
+    let body = [head.as_bytes(), &prompt, &ignored, br#""}"#].concat();
+    let mut routed = router.read(Some(Api::Completions), &body);
+
+    // A real gateway infers this from the chat messages.
+    routed.prompt.is_first_turn = !request.is_followup;
+    if has_tokenizer && ignored.is_empty() {
+        routed.prompt.set_engine_key(hash_tokens());
+    }
+    (routed, Response::Text(response))
 }
 
 /// Returns the part of a prompt that the engine ignores. It differs for each `request_number`.
@@ -428,11 +407,8 @@ fn ignored_text(form: RequestForm, request_number: usize) -> Vec<u8> {
     let RequestForm::IgnoredText(bytes) = form else {
         return Vec::new();
     };
-    format!(" {request_number}")
-        .bytes()
-        .cycle()
-        .take(bytes.into())
-        .collect()
+    let unit = format!(" {request_number}");
+    unit.bytes().cycle().take(bytes.into()).collect()
 }
 
 /// Hashes tokens the same way as the blocks in KV events.

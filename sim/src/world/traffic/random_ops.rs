@@ -191,8 +191,6 @@ impl RandomOps {
 /// Returns a keyspace that hashes a model's prompts in 256-byte blocks.
 fn byte_keyspace(model: &str) -> Arc<Keyspace> {
     let model = ModelName::new(model).expect("the model name should be valid");
-    Arc::new(
-        Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0))
-            .expect("the block size should be valid"),
-    )
+    let keyspace = Keyspace::new(model, Unit::Bytes, 256, HashKeyId(0));
+    Arc::new(keyspace.expect("the block size should be valid"))
 }

@@ -39,13 +39,8 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    pub(crate) const fn new(
-        sent: Sent,
-        gateway: usize,
-        job: Job,
-        arrived_us: u64,
-        exchange: Option<Exchange>,
-    ) -> Self {
+    /// Creates an attempt that no router has seen yet.
+    pub(crate) const fn new(sent: Sent, gateway: usize, job: Job, arrived_us: u64) -> Self {
         Self {
             sent,
             gateway,
@@ -58,7 +53,7 @@ impl InFlight {
             stage: Stage::PrefillAndDecode,
             tried: Vec::new(),
             broken_at: None,
-            exchange,
+            exchange: None,
             race: None,
         }
     }
@@ -76,6 +71,16 @@ impl InFlight {
     /// Returns whether the request is waiting for the scheduler.
     pub(crate) fn is_waiting(&self) -> bool {
         self.exchange.as_ref().is_some_and(Exchange::is_waiting)
+    }
+
+    /// Returns whether the request is in its pool's admission queue.
+    pub(crate) fn is_queued(&self) -> bool {
+        self.exchange.as_ref().is_some_and(Exchange::is_queued)
+    }
+
+    /// Returns whether the router woke the request since it was last polled.
+    pub(crate) fn is_woken(&self) -> bool {
+        self.exchange.as_ref().is_some_and(Exchange::is_woken)
     }
 
     /// Returns whether this is a hedge whose original attempt is still running.

@@ -106,6 +106,11 @@ impl Service {
         self.ids_where(|request| request.gateway == gateway && !request.is_hedge())
     }
 
+    /// Returns the IDs of the requests that have a connection to a worker.
+    pub(crate) fn connected_ids(&self) -> Vec<usize> {
+        self.ids_where(|request| request.connection.is_some())
+    }
+
     /// Returns the engine's IDs for a request's sequences. The last one is the request's own ID, and only that sequence
     /// produces replies.
     pub(crate) fn sequences(&self, id: usize) -> Vec<RequestId> {

@@ -39,6 +39,9 @@ pub(crate) fn metrics(report: &Report) -> Reply {
     let block_tokens = report.block_tokens.unwrap_or(1);
     let blocks = report.capacity_tokens.unwrap_or(0) / u64::from(block_tokens);
     let kv_usage = f64::from(report.kv_usage_ppm.unwrap_or(0)) / 1e6;
+    let iterations = report.progress.unwrap_or(0);
+    let queried_tokens = report.queried_tokens.unwrap_or(0);
+    let loaded_tokens = report.hits.loaded_tokens;
 
     let lines = [
         format!(
@@ -49,20 +52,11 @@ pub(crate) fn metrics(report: &Report) -> Reply {
         format!("vllm:kv_cache_usage_perc {kv_usage}"),
         format!("vllm:prompt_tokens_total {}", report.prompt_tokens),
         format!("vllm:generation_tokens_total {}", report.generated_tokens),
-        format!(
-            "vllm:iteration_tokens_total_count {}",
-            report.progress.unwrap_or(0)
-        ),
+        format!("vllm:iteration_tokens_total_count {iterations}"),
         format!("vllm:num_preemptions_total {}", report.preemptions),
-        format!(
-            "vllm:prefix_cache_queries_total {}",
-            report.queried_tokens.unwrap_or(0)
-        ),
+        format!("vllm:prefix_cache_queries_total {queried_tokens}"),
         format!("vllm:prefix_cache_hits_total {}", report.hits.device_tokens),
-        format!(
-            "vllm:external_prefix_cache_hits_total {}",
-            report.hits.loaded_tokens
-        ),
+        format!("vllm:external_prefix_cache_hits_total {loaded_tokens}"),
     ];
 
     let mut reply = Reply::new(200, lines.join("\n"));

@@ -71,11 +71,16 @@ impl Server {
     }
 }
 
+/// A batch of KV events, with the resulting cache contents.
+pub(crate) struct KvBatch {
+    pub(crate) events: Vec<covey_events::Event>,
+    pub(crate) blocks: Vec<LaneBlock>,
+}
+
 /// What an engine has produced since its previous step event.
 #[derive(Default)]
 pub(crate) struct StepOutput {
-    /// Batches of KV events, each with the resulting cache contents.
-    pub(crate) batches: Vec<(Vec<covey_events::Event>, Vec<LaneBlock>)>,
+    pub(crate) batches: Vec<KvBatch>,
     /// The progress of its requests.
     pub(crate) events: Vec<Event>,
 }
@@ -211,13 +216,12 @@ impl Engines {
         let mut output = StepOutput::default();
         while let Some(batch) = engine.poll_kv() {
             // Round-trip the events through vLLM's wire format, as in a real deployment.
-            let decoded = covey_events::decode(&payload::vllm(fleet.block_tokens, &batch.events));
+            let events =
+                covey_events::decode(&payload::vllm(fleet.block_tokens, &batch.events)).events;
             let blocks = server.states.pop_front().unwrap_or_default();
-            output.batches.push((decoded.events, blocks));
+            output.batches.push(KvBatch { events, blocks });
         }
-        output
-            .events
-            .extend(std::iter::from_fn(|| engine.poll_event()));
+        output.events = std::iter::from_fn(|| engine.poll_event()).collect();
 
         if let Some(deadline) = deadline {
             self.schedule_step(timeline, worker, deadline.us);
@@ -263,9 +267,6 @@ impl Engines {
             capacity_tokens: fleet.believed_capacity_tokens(worker),
             block_tokens: Some(fleet.block_tokens),
             requests: Some(requests),
-            is_asleep: false,
-            is_prefix_caching_off: false,
-            engine_ranks: None,
             generated_tokens: stats.generated_tokens,
             prompt_tokens: stats.prompt_tokens,
             kv_usage_ppm: Some((stats.kv_usage() * 1e6).ceil() as u32),
@@ -276,6 +277,7 @@ impl Engines {
                 loaded_tokens: stats.external_hit_tokens,
             },
             progress: Some(stats.prefilled_tokens + stats.generated_tokens),
+            ..Report::default()
         })
     }
 

@@ -10,8 +10,9 @@ use covey_crdt::id::WorkerId;
 use covey_events::Event as KvEvent;
 use covey_events::subscriber::{Batch, ReplayEnd};
 
+use super::engines::KvBatch;
 use super::fleet::Fleet;
-use crate::caches::{Cache, LaneBlock};
+use crate::caches::Cache;
 use crate::check::invariants::EngineStates;
 use crate::kernel::Random;
 use crate::scenario::{CachePlan, FeedPlan, Plan};
@@ -87,14 +88,9 @@ impl Feeds {
         (cache.step(&mut self.activity_random), gap_us)
     }
 
-    /// Records the events of an engine that serves clients. `blocks` is the resulting cache content.
-    pub(crate) fn record(
-        &mut self,
-        worker: &WorkerId,
-        events: Vec<KvEvent>,
-        blocks: Vec<LaneBlock>,
-    ) -> Published {
-        current(&mut self.processes, worker).push(events, blocks)
+    /// Records the events of an engine that serves clients.
+    pub(crate) fn record(&mut self, worker: &WorkerId, batch: KvBatch) -> Published {
+        current(&mut self.processes, worker).push(batch.events, batch.blocks)
     }
 
     /// Builds a batch with a fingerprint that depends on its sequence number and on the engine process.

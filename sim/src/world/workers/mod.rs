@@ -8,7 +8,7 @@ mod fleet;
 mod worker_ids;
 mod zones;
 
-pub(crate) use engines::{Engines, GroupGauges};
+pub(crate) use engines::{Engines, GroupGauges, KvBatch};
 pub(crate) use feeds::{Feeds, Published};
 pub(crate) use fleet::Fleet;
 pub(crate) use worker_ids::WorkerIds;

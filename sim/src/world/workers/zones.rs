@@ -70,10 +70,8 @@ impl Zones {
             zones.of_worker.extend(vec![zone; group.workers]);
         }
 
-        let are_ignored = plan
-            .serving
-            .as_ref()
-            .is_some_and(|serving| serving.ignores_zones);
+        let serving = plan.serving.as_ref();
+        let are_ignored = serving.is_some_and(|serving| serving.ignores_zones);
         zones.of_worker.resize(plan.workers, None);
         zones.has_workers = zones.of_worker.iter().any(Option::is_some);
         zones.are_configured = !are_ignored;

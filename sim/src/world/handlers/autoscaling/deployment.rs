@@ -44,10 +44,9 @@ impl Deployment {
     pub(crate) fn scale_to(&mut self, replicas: usize, now_ms: u64) -> Vec<usize> {
         // Terminating pods still hold their GPUs, so a pool at its maximum size has to wait for them.
         let missing = replicas.saturating_sub(self.ready.len());
-        self.starting.resize(
-            missing.min(self.unused.len()),
-            now_ms + self.plan.startup_ms,
-        );
+        let starting = missing.min(self.unused.len());
+        self.starting
+            .resize(starting, now_ms + self.plan.startup_ms);
 
         let surplus = self.ready.split_off(replicas.min(self.ready.len()));
         for worker in &surplus {
@@ -76,12 +75,8 @@ impl Deployment {
         is_idle: impl Fn(usize) -> bool,
     ) -> Vec<usize> {
         let drained = self.terminating.extract_if(.., |(worker, grace_end_ms)| {
-            let finishing_ms = if is_idle(*worker) {
-                0
-            } else {
-                FINISHING_MS_MAX
-            };
-            now_ms >= *grace_end_ms + finishing_ms
+            let is_finished = is_idle(*worker) && now_ms >= *grace_end_ms;
+            is_finished || now_ms >= *grace_end_ms + FINISHING_MS_MAX
         });
 
         let drained: Vec<_> = drained.map(|(worker, _)| worker).collect();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_router::{Failure, Router};
+use covey_router::{End, Failure, Router};
 use covey_status::own::{FinishedRequest, RequestOutcome};
 
 use crate::scenario::{PathFault, Process, WorkerRole};
@@ -80,7 +80,8 @@ impl RequestPath<'_> {
     /// Starts a request on its selected worker. For a decode worker, first tries prefill workers until one accepts. If
     /// none does, the decode worker computes the whole request.
     pub(super) fn start_attempt(&mut self, id: usize, worker: usize) -> Result<(), Failure> {
-        let (now_us, fleet) = (self.timeline.now_us, self.fleet);
+        let now_us = self.timeline.now_us;
+        let fleet = self.fleet;
         while fleet.group(worker).role == WorkerRole::Decode {
             // `Some(None)` means that the selected prefill worker no longer exists.
             let selected = match &mut self.service[id].exchange {
@@ -126,8 +127,10 @@ impl RequestPath<'_> {
     pub(super) fn send(&mut self, id: usize, worker: usize, stage: Stage) -> Result<(), Failure> {
         self.check(|_, scene| check_destination(scene, id, worker, stage));
 
-        let (now_us, gateway) = (self.timeline.now_us, self.service[id].gateway);
-        let zone_delay_us = self.fleet.zones.path(gateway, worker).delay_us;
+        let now_us = self.timeline.now_us;
+        let gateway = self.service[id].gateway;
+        let zones = &self.fleet.zones;
+        let zone_delay_us = zones.path(gateway, worker).delay_us;
         let delay_us = self.service.draw_delay_us() + zone_delay_us;
         let is_dropped = self.fault(id, worker) == Some(PathFault::Dropped);
         let connection = Connection {
@@ -148,15 +151,9 @@ impl RequestPath<'_> {
 
         let service = &mut *self.service;
         service.attach(id, connection, stage);
-        let is_remote = self
-            .fleet
-            .zones
-            .is_abroad(service.client(id), gateway, worker);
-        let origins = self
-            .checkers
-            .origins
-            .as_ref()
-            .filter(|_| stage != Stage::Decode);
+        let is_remote = zones.is_abroad(service.client(id), gateway, worker);
+        let origins = self.checkers.origins.as_ref();
+        let origins = origins.filter(|_| stage != Stage::Decode);
         let origin = origins.map(|origins| origins.lookup(&service[id], &service.engines, worker));
 
         let served = service.served_mut(id);
@@ -243,10 +240,7 @@ impl RequestPath<'_> {
 
         // The client's timer was set for the original attempt.
         if let Some(timeout_ms) = service.client(request_id).timeout_ms {
-            let at_us = self
-                .timeline
-                .now_us
-                .max(hedge.arrived_us + timeout_ms * 1_000);
+            let at_us = (hedge.arrived_us + timeout_ms * 1_000).max(self.timeline.now_us);
             self.timeline.at(at_us, Signal::Timeout { request_id });
         }
     }
@@ -291,10 +285,11 @@ impl RequestPath<'_> {
         // A client that uses another zone's gateway sees everything one round trip later.
         let now_us = self.timeline.now_us;
         let clients = &mut self.service.clients;
+        let client = clients.plan(&request.sent);
         let round_trip_us = self
             .fleet
             .zones
-            .client_round_trip_us(clients.plan(&request.sent), request.gateway);
+            .client_round_trip_us(client, request.gateway);
 
         let served = &mut clients.served[request.sent.served];
         match outcome {
@@ -313,16 +308,14 @@ impl RequestPath<'_> {
             self.checkers.scheduling.on_completion(clients, &request);
         }
 
-        let is_retryable = request
-            .exchange
-            .as_ref()
-            .is_none_or(Exchange::allows_client_retry);
+        let exchange = request.exchange.as_ref();
+        let is_retryable = exchange.is_none_or(Exchange::allows_client_retry);
         if let Some(exchange) = request.exchange {
             match (outcome, request.stage) {
-                (AttemptOutcome::Completed, _) => exchange.complete(),
+                (AttemptOutcome::Completed, _) => exchange.finish(End::Completed),
                 // The selected worker is not at fault, so release it without reporting a failure.
                 (AttemptOutcome::Unserved(_), _) | (_, Stage::Prefill { .. }) => drop(exchange),
-                (AttemptOutcome::Broken(_), _) => exchange.fail(),
+                (AttemptOutcome::Broken(_), _) => exchange.finish(End::Failed(Failure::Broken)),
             }
         }
 
@@ -354,7 +347,8 @@ impl RequestPath<'_> {
 
         let since_arrival =
             |at_us: u64| Duration::from_micros(at_us.saturating_sub(request.arrived_us));
-        let tokens = exchange.observed_tokens();
+        let duration = since_arrival(self.timeline.now_us);
+        let decision = exchange.decision();
 
         // A gateway can only observe the time to first token on a streaming response.
         let has_stream = request.sent.is_stream && !exchange.is_waiting();
@@ -364,27 +358,20 @@ impl RequestPath<'_> {
         };
 
         let ended = FinishedRequest {
-            decision: exchange.prefill_decision.as_deref().or(exchange.decision()),
+            decision: exchange.prefill_decision.as_deref().or(decision),
             tenant: clients.is_multi_tenant.then_some(&tenant),
             outcome: match outcome {
                 AttemptOutcome::Completed => RequestOutcome::Completed,
                 AttemptOutcome::Unserved(request_outcome) => request_outcome,
                 AttemptOutcome::Broken(_) => RequestOutcome::Broken("broken"),
             },
-            queue_time: exchange
-                .decision()
-                .map_or(since_arrival(self.timeline.now_us), |decision| {
-                    decision.waited
-                }),
+            queue_time: decision.map_or(duration, |decision| decision.waited),
             first_token,
-            duration: since_arrival(self.timeline.now_us),
-            prompt_tokens: tokens.prompt,
-            cached_tokens: tokens.cached,
-            output_tokens: tokens.output,
-            ..FinishedRequest::default()
+            duration,
+            ..exchange.observed_tokens()
         };
 
-        let worker = exchange.decision().map(|decision| &decision.chosen.worker);
+        let worker = decision.map(|decision| &decision.chosen.worker);
         let model = &clients.plan(&request.sent).model;
         hosted.stats.count(&hosted.router, model, worker, ended);
         Some(())
@@ -398,8 +385,6 @@ fn remember_hashes(service: &mut Service, id: usize, block_tokens: u32) {
 
     let blocks = job.chain(block_tokens);
     let keys = blocks.iter().map(|block| block.key);
-    service
-        .engines
-        .mesh_hashes
-        .extend(keys.zip(key.chain().iter().copied()));
+    let hashes = keys.zip(key.chain().iter().copied());
+    service.engines.mesh_hashes.extend(hashes);
 }

@@ -12,7 +12,7 @@ use crate::scenario::{PathFault, Process};
 use crate::workload::RequestForm;
 use crate::world::handlers::action::Action;
 use crate::world::signal::Signal;
-use crate::world::traffic::{Reply, Stage};
+use crate::world::traffic::{InFlight, Reply, Stage};
 
 /// How long an engine takes to restart after a request or a memory shortage has crashed it.
 const CRASH_RESTART_MS: u64 = 1_500;
@@ -35,11 +35,8 @@ pub(crate) fn forward_events(
         }
     }
 
-    if !path
-        .service
-        .engines
-        .is_out_of_memory(path.timeline.now_us, worker)
-    {
+    let now_us = path.timeline.now_us;
+    if !path.service.engines.is_out_of_memory(now_us, worker) {
         return None;
     }
     path.timeline.count("worker-out-of-memory");
@@ -75,10 +72,8 @@ fn send_progress(path: &mut RequestPath, sequence: RequestId, worker: usize, rep
 
     let has_response = matches!(reply, Reply::Completed);
     if let Some((worker, incarnation, blocks)) = path.checkers.audit.computed(id, has_response) {
-        path.mesh
-            .checkers
-            .oracle
-            .accept(worker, incarnation, blocks);
+        let oracle = &mut path.mesh.checkers.oracle;
+        oracle.accept(worker, incarnation, blocks);
     }
     send(path, id, worker, reply);
 }
@@ -88,10 +83,8 @@ pub(crate) fn break_connections(path: &mut RequestPath, worker: usize) {
     if let Some(origins) = &mut path.checkers.origins {
         origins.mark_lost(worker);
     }
-    for id in path
-        .service
-        .ids_where(|request| request.worker == Some(worker))
-    {
+    let is_on_worker = |request: &InFlight| request.worker == Some(worker);
+    for id in path.service.ids_where(is_on_worker) {
         send(path, id, worker, Reply::Failed(worker, Failure::Broken));
     }
 }
@@ -128,13 +121,12 @@ pub(crate) fn advance_connection(path: &mut RequestPath, id: usize) {
         && path.fault(id, connection.worker) != Some(PathFault::Dropped)
     {
         let request = &mut path.service[id];
-        if connection
-            .arrives_us
-            .take_if(|at_us| *at_us <= now_us)
-            .is_some()
-        {
+        if connection.arrives_us.is_some_and(|at_us| at_us <= now_us) {
+            connection.arrives_us = None;
             request.connection = Some(connection);
-            let (worker, stage) = (connection.worker, request.stage);
+
+            let worker = connection.worker;
+            let stage = request.stage;
             if let Err(failure) = path.submit(id, worker, stage) {
                 send(path, id, worker, Reply::Failed(worker, failure));
             }

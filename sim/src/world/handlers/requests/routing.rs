@@ -20,6 +20,7 @@ const BASELINE_ATTEMPTS_MAX: usize = 4;
 /// How long a gateway may keep announcing a prompt after its client disconnects.
 const PENDING_AFTER_ABORT_US: u64 = 30_000_000;
 
+const OVERLOADED: AttemptOutcome = AttemptOutcome::Unserved(RequestOutcome::Shed("overloaded"));
 /// Uses the same error label as a real gateway.
 const NO_WORKER: AttemptOutcome = AttemptOutcome::Unserved(RequestOutcome::Broken("no_worker"));
 
@@ -59,7 +60,8 @@ pub(crate) fn send_next(path: &mut RequestPath, session: usize) {
         path.check(|checkers, scene| checkers.on_accepted(scene, gateway, &sent));
     }
 
-    let request = InFlight::new(sent, gateway, job, now_us, exchange);
+    let mut request = InFlight::new(sent, gateway, job, now_us);
+    request.exchange = exchange;
     path.service.in_flight.insert(id, request);
     if is_rate_limited {
         path.timeline.count("request-rate-limited");
@@ -102,7 +104,8 @@ pub(crate) fn route_woken(path: &mut RequestPath) {
 /// Selects a worker and sends the request to it. Repeats after a failure, until a worker accepts the request, the request has to
 /// wait, or it is rejected.
 fn route(path: &mut RequestPath, id: usize) {
-    let (now_us, fleet) = (path.timeline.now_us, path.fleet);
+    let now_us = path.timeline.now_us;
+    let fleet = path.fleet;
     while let Some(request) = path.service.in_flight.get(&id) {
         let gateway = request.gateway;
         let published = path.observe(|_, scene| RequestCheckers::published(scene, id));
@@ -150,10 +153,7 @@ fn reject(path: &mut RequestPath, id: usize, rejection: &Rejection) {
     if matches!(rejection, Rejection::NoWorker(_)) {
         path.end(id, NO_WORKER);
     } else {
-        path.end(
-            id,
-            AttemptOutcome::Unserved(RequestOutcome::Shed("overloaded")),
-        );
+        path.end(id, OVERLOADED);
     }
 }
 
@@ -200,15 +200,11 @@ pub(super) fn try_hedge(path: &mut RequestPath, original_id: usize) -> Option<()
         .as_mut()?
         .hedge(hedge_id, router.clock().now() - waited)?;
 
-    let (sent, job) = (original.sent.clone(), original.job.clone());
+    let sent = original.sent.clone();
+    let job = original.job.clone();
     let served = service.clients.served[sent.served];
-    let mut hedge = InFlight::new(
-        sent,
-        original.gateway,
-        job,
-        original.arrived_us,
-        Some(exchange),
-    );
+    let mut hedge = InFlight::new(sent, original.gateway, job, original.arrived_us);
+    hedge.exchange = Some(exchange);
     hedge.race = Some(Race::Hedge {
         original_id,
         served,

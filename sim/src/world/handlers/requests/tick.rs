@@ -25,20 +25,14 @@ const CHECK_US: u64 = 100_000;
 pub(crate) fn tick(path: &mut RequestPath, tick_us: u64) {
     let now_us = path.timeline.now_us;
     if path.service.has_imperfect_paths {
-        for id in path
-            .service
-            .ids_where(|request| request.connection.is_some())
-        {
+        for id in path.service.connected_ids() {
             poll_connection(path, id);
         }
     }
 
     // Hedge the attempts whose workers seem stuck. The proxy checks just as often.
     if now_us.is_multiple_of(micros(SILENCE_CHECK_DELAY)) {
-        for id in path
-            .service
-            .ids_where(|request| request.connection.is_some())
-        {
+        for id in path.service.connected_ids() {
             try_hedge(path, id);
         }
     }
