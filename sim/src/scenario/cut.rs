@@ -128,6 +128,17 @@ impl Cut {
         Self::Split { side }
     }
 
+    /// Returns one cut for each pair of spans. The earlier span of a pair is `one`.
+    pub(super) fn between_pairs(spans: &[Span]) -> Vec<Self> {
+        let mut cuts = Vec::new();
+        for (index, &other) in spans.iter().enumerate() {
+            for &one in &spans[..index] {
+                cuts.push(Self::Between { one, other });
+            }
+        }
+        cuts
+    }
+
     /// Returns whether the partition blocks frames from `sender` to `receiver`.
     #[must_use]
     pub const fn stops(self, sender: usize, receiver: usize) -> bool {

@@ -25,6 +25,8 @@ mod serving;
 mod workers;
 mod zones;
 
+use std::ops::RangeInclusive;
+
 use super::{Event, Fault, NetworkPlan, Plan};
 use crate::kernel::Random;
 
@@ -36,6 +38,9 @@ const NODES: [usize; 13] = [2, 2, 3, 3, 3, 3, 5, 5, 5, 5, 9, 9, 17];
 /// Long runs exercise slow timers, such as the removal of departed workers after a minute, and long partitions.
 const LONG_RUN_MS_MIN: u64 = 90_000;
 const LONG_RUN_MS_MAX: u64 = 240_000;
+
+/// Draws a fault's targets and sizes. The fields of a struct literal are drawn in the order in which they are written.
+type DrawFault = fn(&Plan, &mut Random) -> Fault;
 
 impl Plan {
     /// Generates a fleet and its faults. The same seed always produces the same plan.
@@ -56,6 +61,30 @@ impl Plan {
     fn enable_with_chance(&self, label: &str, probability: f64) -> Option<Random> {
         let mut random = self.random_stream(label);
         random.chance(probability).then_some(random)
+    }
+
+    /// With the given probability, adds one fault at a random time. The time is drawn before the fault.
+    fn maybe_add(&mut self, label: &str, probability: f64, draw: DrawFault) {
+        if let Some(mut random) = self.enable_with_chance(label, probability) {
+            let at_ms = self.draw_time_ms(&mut random);
+            self.schedule(at_ms, draw(self, &mut random));
+        }
+    }
+
+    /// Like [`Self::maybe_add`], but first draws the number of faults from `count`.
+    fn maybe_add_some(
+        &mut self,
+        label: &str,
+        probability: f64,
+        count: RangeInclusive<u64>,
+        draw: DrawFault,
+    ) {
+        if let Some(mut random) = self.enable_with_chance(label, probability) {
+            for _ in 0..random.between(*count.start(), *count.end()) {
+                let at_ms = self.draw_time_ms(&mut random);
+                self.schedule(at_ms, draw(self, &mut random));
+            }
+        }
     }
 
     fn random_stream(&self, label: &str) -> Random {
@@ -167,4 +196,10 @@ fn draw_fleet(seed: u64) -> Plan {
         },
         ..Plan::default()
     }
+}
+
+/// With the given probability, draws a log-uniform integer between `from` and `to`.
+fn maybe_log_uniform(random: &mut Random, probability: f64, from: u64, to: u64) -> Option<u64> {
+    let is_set = random.chance(probability);
+    is_set.then(|| random.log_uniform_int(from, to))
 }

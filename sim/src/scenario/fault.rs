@@ -1,6 +1,7 @@
 //! The faults that a plan can inject. Gateways (*nodes*) and workers are identified by their zero-based numbers.
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use super::{Cut, PathOverride};
 
@@ -34,8 +35,9 @@ pub enum PathFault {
 }
 
 /// An injected fault. Faults that are still active end when the run's recovery phase begins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(deny_unknown_fields)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Fault {
     /// A partition.
     #[serde(rename = "cut")]
@@ -486,6 +488,15 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Returns the fault that stops a gateway, by a graceful shutdown or by a crash.
+    pub(super) const fn stop(node: usize, is_graceful: bool) -> Self {
+        if is_graceful {
+            Self::Leave { node }
+        } else {
+            Self::Crash { node }
+        }
+    }
+
     /// Returns for how many milliseconds the fault lasts. It is 0 for a fault that only another event can end.
     #[must_use]
     #[expect(

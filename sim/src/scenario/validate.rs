@@ -4,10 +4,11 @@
 //! values are valid. In a plan, a *node* is a gateway, and `faults_ms` is the length of the phase in which faults can
 //! occur.
 
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use covey_crdt::id::{ModelName, ZoneName};
-use covey_crdt::limits::BLOCK_UNITS_MAX;
+use covey_crdt::limits::{BLOCK_UNITS_MAX, LANES_MAX};
 use covey_engine::Group;
 use covey_mesh::limits::GATEWAYS_MAX;
 use serde_json::Value;
@@ -25,6 +26,7 @@ const OPS_PER_MIN_MAX: u64 = 6_000_000;
 const DRIFT_PPM_MAX: i64 = 100_000;
 /// The smallest clock error that counts as a permanent defect.
 const CLOCK_DEFECT_MS_MIN: u64 = 600;
+const BYTES_PER_S: RangeInclusive<u64> = 1..=1 << 40;
 const POSITIVE_U32: RangeInclusive<u64> = 1..=u32::MAX as u64;
 
 /// A plan cannot run because one of its fields is invalid.
@@ -71,10 +73,9 @@ impl Plan {
 /// Checks that counts, sizes and durations are in range.
 fn check_sizes(plan: &Plan) -> Result<(), InvalidPlan> {
     // A single gateway can serve requests, but a plan that only tests replication needs at least two.
-    let nodes = plan.nodes as u64;
     let nodes_min = if plan.serving.is_some() { 1 } else { 2 };
-    check_range("nodes", nodes, nodes_min..=GATEWAYS_MAX as u64)?;
-    check_range("workers", plan.workers as u64, 1..=4_096)?;
+    check_range("nodes", plan.nodes, nodes_min..=GATEWAYS_MAX)?;
+    check_range("workers", plan.workers, 1..=4_096)?;
     check_range("capacity_tokens", plan.capacity_tokens, 1..=1 << 40)?;
 
     check_range("sessions", plan.sessions, 1..=1 << 20)?;
@@ -96,17 +97,11 @@ fn check_sizes(plan: &Plan) -> Result<(), InvalidPlan> {
     }
 
     check_range("responses_ppm", plan.responses_ppm, 0..=1_000_000)?;
-    check_range("hash_bits", u64::from(plan.hash_bits), 1..=64)?;
-    check_range(
-        "sizes.replica_ids",
-        plan.sizes.replica_ids as u64,
-        nodes + 1..=u64::MAX,
-    )?;
-    check_range(
-        "pending_hashes_max",
-        plan.pending_hashes_max,
-        0..=PENDING_NUMBERS,
-    )?;
+    check_range("hash_bits", plan.hash_bits, 1..=64)?;
+    let valid_ids = plan.nodes + 1..=usize::MAX;
+    check_range("sizes.replica_ids", plan.sizes.replica_ids, valid_ids)?;
+    let hashes_max = plan.pending_hashes_max;
+    check_range("pending_hashes_max", hashes_max, 0..=PENDING_NUMBERS)?;
     check_range("idle_ms", plan.idle_ms, 1..=1 << 40)?;
     check_range("member_delay_ms", plan.member_delay_ms, 0..=FAULTS_MS_MAX)?;
     check_range("probe_delay_ms", plan.probe_delay_ms, 0..=FAULTS_MS_MAX)?;
@@ -124,8 +119,8 @@ fn check_serving(plan: &Plan, serving: &Serving) -> Result<(), InvalidPlan> {
     check_range("serving.worker_delay_ms", serving.worker_delay_ms, 0..=500)?;
 
     if let Some(tokens) = serving.block_tokens {
-        let valid = BLOCK_TOKENS_MIN.into()..=BLOCK_UNITS_MAX.into();
-        check_range("serving.block_tokens", tokens.into(), valid)?;
+        let valid = BLOCK_TOKENS_MIN..=BLOCK_UNITS_MAX;
+        check_range("serving.block_tokens", tokens, valid)?;
     }
 
     for traffic in serving.workload.traffic() {
@@ -138,20 +133,13 @@ fn check_serving(plan: &Plan, serving: &Serving) -> Result<(), InvalidPlan> {
         check_model("serving.workload.model", &traffic.client.model)?;
         check_model("serving.workload.adapter", traffic.client.requested_name())?;
         if let Some(tokens) = traffic.client.output_tokens {
-            check_range(
-                "serving.workload.output_tokens",
-                tokens.get().into(),
-                1..=100_000,
-            )?;
+            check_range("serving.workload.output_tokens", tokens.get(), 1..=100_000)?;
         }
     }
 
     if let Some(autoscaler) = serving.autoscaler {
-        check_range(
-            "serving.autoscaler.initial_workers",
-            autoscaler.initial_workers as u64,
-            1..=plan.workers as u64,
-        )?;
+        let field = "serving.autoscaler.initial_workers";
+        check_range(field, autoscaler.initial_workers, 1..=plan.workers)?;
     }
     if let Some(limit) = serving.gateway_waiting_max {
         check_range("serving.gateway_waiting_max", limit as u64, POSITIVE_U32)?;
@@ -159,11 +147,8 @@ fn check_serving(plan: &Plan, serving: &Serving) -> Result<(), InvalidPlan> {
 
     for (index, group) in serving.groups.iter().enumerate() {
         let path = format!("serving.groups[{index}]");
-        check_range(
-            &format!("{path}.cache_tokens"),
-            group.cache_tokens,
-            1..=1 << 40,
-        )?;
+        let field = format!("{path}.cache_tokens");
+        check_range(&field, group.cache_tokens, 1..=1 << 40)?;
         check_model(&format!("{path}.model"), &group.model)?;
         check_engine(&format!("{path}.engine"), &group.engine)?;
     }
@@ -187,20 +172,14 @@ fn check_zones(plan: &Plan, serving: &Serving) -> Result<(), InvalidPlan> {
             return reject(&format!("{path}.name"), problem);
         }
 
-        let last_node = plan.nodes as u64 - 1;
+        let last_node = plan.nodes - 1;
         let is_last_zone = index + 1 == serving.zones.len();
         let last_min = if is_last_zone { last_node } else { 0 };
-        check_range(
-            &format!("{path}.gateways.first"),
-            zone.gateways.first.into(),
-            next_node..=next_node,
-        )?;
-        check_range(
-            &format!("{path}.gateways.last"),
-            zone.gateways.last.into(),
-            last_min.max(next_node)..=last_node,
-        )?;
-        next_node = u64::from(zone.gateways.last) + 1;
+        let (first, last) = zone.gateways.nodes().into_inner();
+        let field = |end| format!("{path}.gateways.{end}");
+        check_range(&field("first"), first, next_node..=next_node)?;
+        check_range(&field("last"), last, last_min.max(next_node)..=last_node)?;
+        next_node = last + 1;
 
         for name in zone.lists.iter().flatten() {
             check_known(&format!("{path}.lists"), Some(name))?;
@@ -211,10 +190,8 @@ fn check_zones(plan: &Plan, serving: &Serving) -> Result<(), InvalidPlan> {
     }
 
     for (index, group) in serving.groups.iter().enumerate() {
-        check_known(
-            &format!("serving.groups[{index}].zone"),
-            group.zone.as_ref(),
-        )?;
+        let field = format!("serving.groups[{index}].zone");
+        check_known(&field, group.zone.as_ref())?;
     }
     for traffic in serving.workload.traffic() {
         check_known("serving.workload.zone", traffic.client.zone.as_ref())?;
@@ -255,11 +232,8 @@ fn check_per_node_lists(plan: &Plan) -> Result<(), InvalidPlan> {
 
     for (index, slow) in plan.slow.iter().enumerate() {
         check_node(plan, &format!("slow[{index}].node"), slow.node)?;
-        check_range(
-            &format!("slow[{index}].every_ms"),
-            slow.every_ms,
-            slow.for_ms + 1..=FAULTS_MS_MAX,
-        )?;
+        let field = format!("slow[{index}].every_ms");
+        check_range(&field, slow.every_ms, slow.for_ms + 1..=FAULTS_MS_MAX)?;
     }
     Ok(())
 }
@@ -269,17 +243,12 @@ fn check_links(plan: &Plan) -> Result<(), InvalidPlan> {
     let network = &plan.network;
     check_range("network.delay_ms", network.delay_ms, 0..=60_000)?;
     check_range("network.jitter_ms", network.jitter_ms, 0..=60_000)?;
-    if !(0.0..=1.0).contains(&network.break_chance) {
-        let problem = format!("is {}, but must be between 0 and 1", network.break_chance);
-        return reject("network.break_chance", problem);
-    }
+    check_range("network.break_chance", network.break_chance, 0.0..=1.0)?;
 
     check_range("network.loss_ppm", network.loss_ppm, 0..=MILLION)?;
-    check_range(
-        "network.bytes_per_s",
-        network.bytes_per_s.unwrap_or(1),
-        1..=1 << 40,
-    )?;
+    if let Some(rate) = network.bytes_per_s {
+        check_range("network.bytes_per_s", rate, BYTES_PER_S)?;
+    }
     for (index, change) in network.overrides.iter().enumerate() {
         check_override(&format!("network.overrides[{index}]"), change)?;
     }
@@ -297,7 +266,7 @@ fn check_links(plan: &Plan) -> Result<(), InvalidPlan> {
         check_range(
             "network.queues.bytes_per_s",
             queues.bytes_per_s,
-            1..=1 << 40,
+            BYTES_PER_S,
         )?;
     }
 
@@ -323,10 +292,8 @@ fn check_broken(plan: &Plan) -> Result<(), InvalidPlan> {
     for (index, broken) in plan.broken.iter().enumerate() {
         let path = format!("broken[{index}]");
         check_node(plan, &format!("{path}.node"), broken.node)?;
-        if plan.broken[..index]
-            .iter()
-            .any(|earlier| earlier.node == broken.node)
-        {
+        let earlier = &plan.broken[..index];
+        if earlier.iter().any(|other| other.node == broken.node) {
             let problem = format!("is {}, which is already in the list", broken.node);
             return reject(&format!("{path}.node"), problem);
         }
@@ -405,10 +372,8 @@ fn check_index(field: &str, index: u64, count: usize, items: &str) -> Result<(),
     }
 
     let last = count - 1;
-    reject(
-        field,
-        format!("is {index}, but there are {count} {items} (0 to {last})"),
-    )
+    let problem = format!("is {index}, but there are {count} {items} (0 to {last})");
+    reject(field, problem)
 }
 
 fn check_model(field: &str, model: &str) -> Result<(), InvalidPlan> {
@@ -466,8 +431,7 @@ fn check_engine(path: &str, engine: &EnginePlan) -> Result<(), InvalidPlan> {
 /// Checks a cache's attention groups.
 fn check_cache(path: &str, cache: &CachePlan) -> Result<(), InvalidPlan> {
     let field = format!("{path}.groups");
-    let groups_max = covey_crdt::limits::LANES_MAX as u64;
-    check_range(&field, cache.groups.len() as u64, 1..=groups_max)?;
+    check_range(&field, cache.groups.len(), 1..=LANES_MAX)?;
 
     // Only KV events from a full-attention group reveal block positions.
     if !cache.groups.contains(&Group::Full) {
@@ -476,16 +440,17 @@ fn check_cache(path: &str, cache: &CachePlan) -> Result<(), InvalidPlan> {
     Ok(())
 }
 
-fn check_range(field: &str, value: u64, valid: RangeInclusive<u64>) -> Result<(), InvalidPlan> {
+fn check_range<T>(field: &str, value: T, valid: RangeInclusive<T>) -> Result<(), InvalidPlan>
+where
+    T: PartialOrd + Display,
+{
     if valid.contains(&value) {
         return Ok(());
     }
 
     let (min, max) = valid.into_inner();
-    reject(
-        field,
-        format!("is {value}, but must be between {min} and {max}"),
-    )
+    let problem = format!("is {value}, but must be between {min} and {max}");
+    reject(field, problem)
 }
 
 fn reject(field: &str, problem: impl Into<String>) -> Result<(), InvalidPlan> {
@@ -500,7 +465,7 @@ fn check_override(field: &str, change: &PathOverride) -> Result<(), InvalidPlan>
         ("delay_us", change.delay_us, 0..=60_000_000),
         ("jitter_us", change.jitter_us, 0..=60_000_000),
         ("loss_ppm", change.loss_ppm, 0..=MILLION),
-        ("bytes_per_s", change.bytes_per_s, 1..=1 << 40),
+        ("bytes_per_s", change.bytes_per_s, BYTES_PER_S),
     ] {
         if let Some(value) = value {
             check_range(&format!("{field}.{name}"), value, range)?;

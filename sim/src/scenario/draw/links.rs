@@ -2,8 +2,10 @@
 //!
 //! Each fault class is enabled independently, and draws from a separate random stream. A *node* is a gateway.
 
+use super::maybe_log_uniform;
+use super::zones::draw_zone_spans;
 use crate::kernel::Random;
-use crate::scenario::{Cut, Fault, PathOverride, Plan, SendQueuePlan, Span};
+use crate::scenario::{Cut, Fault, PathOverride, Plan, SendQueuePlan};
 
 /// Draws the network's delay, jitter and link failure rate.
 pub(super) fn draw_network(plan: &mut Plan) {
@@ -28,14 +30,10 @@ pub(super) fn draw_loss(plan: &mut Plan) {
     if let Some(mut random) = plan.enable_with_chance("degradation", 0.2) {
         let change = PathOverride {
             links: draw_cut(plan.nodes, &mut random),
-            delay_us: random
-                .chance(0.5)
-                .then(|| random.log_uniform_int(10_000, 500_000)),
+            delay_us: maybe_log_uniform(&mut random, 0.5, 10_000, 500_000),
             jitter_us: None,
             loss_ppm: Some(random.log_uniform_int(20_000, 600_000)),
-            bytes_per_s: random
-                .chance(0.3)
-                .then(|| random.log_uniform_int(5_000, 500_000)),
+            bytes_per_s: maybe_log_uniform(&mut random, 0.3, 5_000, 500_000),
         };
         let at_ms = plan.draw_time_ms(&mut random);
         let for_ms = random.log_uniform_int(500, plan.faults_ms);
@@ -48,26 +46,18 @@ pub(super) fn draw_zones(plan: &mut Plan) {
     let Some(mut random) = plan.enable_with_chance("zones", 0.2) else {
         return;
     };
-    let count = plan.nodes.min(2 + random.index(2));
-    let start = |zone: usize| zone * plan.nodes / count;
-    let zones: Vec<_> = (0..count)
-        .map(|zone| Span::new(start(zone), start(zone + 1) - 1))
-        .collect();
+    let zones = draw_zone_spans(plan.nodes, &mut random);
 
-    for (index, &other) in zones.iter().enumerate() {
-        for &one in &zones[..index] {
-            plan.network.overrides.push(PathOverride {
-                delay_us: Some(random.log_uniform_int(5_000, 150_000)),
-                loss_ppm: random
-                    .chance(0.5)
-                    .then(|| random.log_uniform_int(1_000, 50_000)),
-                ..PathOverride::new(Cut::Between { one, other })
-            });
-        }
+    for links in Cut::between_pairs(&zones) {
+        plan.network.overrides.push(PathOverride {
+            delay_us: Some(random.log_uniform_int(5_000, 150_000)),
+            loss_ppm: maybe_log_uniform(&mut random, 0.5, 1_000, 50_000),
+            ..PathOverride::new(links)
+        });
     }
 
     if random.chance(0.5) {
-        let cut = Cut::around(zones[random.index(count)].nodes());
+        let cut = Cut::around(zones[random.index(zones.len())].nodes());
         let at_ms = plan.draw_time_ms(&mut random);
         let for_ms = random.log_uniform_int(500, plan.faults_ms);
         plan.schedule(at_ms, Fault::Cut { cut, for_ms });

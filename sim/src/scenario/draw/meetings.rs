@@ -106,12 +106,8 @@ fn draw_worker_history(plan: &mut Plan, random: &mut Random) {
 
         for _ in 0..random.below(4) {
             let at_ms = plan.draw_time_ms(random);
-            let drain = Fault::Label {
-                node: random.index(plan.nodes),
-                worker,
-                is_set: true,
-            };
-            plan.schedule(at_ms, drain);
+            let node = random.index(plan.nodes);
+            plan.schedule(at_ms, workers::drain_label(node, worker));
         }
     }
 }

@@ -23,14 +23,10 @@ pub(super) fn draw_clocks(plan: &mut Plan) {
             .collect();
     }
 
-    if let Some(mut random) = plan.enable_with_chance("steps", 0.5) {
-        for _ in 0..random.between(1, 3) {
-            let at_ms = plan.draw_time_ms(&mut random);
-            let node = random.index(plan.nodes);
-            let ms = random.log_uniform_signed(10, YEAR_MS);
-            plan.schedule(at_ms, Fault::Step { node, ms });
-        }
-    }
+    plan.maybe_add_some("steps", 0.5, 1..=3, |plan, random| Fault::Step {
+        node: random.index(plan.nodes),
+        ms: random.log_uniform_signed(10, YEAR_MS),
+    });
 
     // One clock jumps far into the future, and back again if the fault phase lasts long enough.
     if let Some(mut random) = plan.enable_with_chance("far", 0.1) {
@@ -44,15 +40,11 @@ pub(super) fn draw_clocks(plan: &mut Plan) {
         }
     }
 
-    if let Some(mut random) = plan.enable_with_chance("freezes", 0.25) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let freeze = Fault::Freeze {
-            node: random.index(plan.nodes),
-            for_ms: random.log_uniform_int(50, 6_000),
-            catches_up: random.chance(0.5),
-        };
-        plan.schedule(at_ms, freeze);
-    }
+    plan.maybe_add("freezes", 0.25, |plan, random| Fault::Freeze {
+        node: random.index(plan.nodes),
+        for_ms: random.log_uniform_int(50, 6_000),
+        catches_up: random.chance(0.5),
+    });
 }
 
 /// Gives some machines clocks that are off by up to a year. Often they also start out cut off from the others, so
@@ -87,12 +79,8 @@ pub(super) fn draw_crashes(plan: &mut Plan) {
     for _ in 0..random.between(1, 4) {
         let at_ms = plan.draw_time_ms(&mut random);
         let node = random.index(plan.nodes);
-        let stop = if random.chance(0.3) {
-            Fault::Leave { node }
-        } else {
-            Fault::Crash { node }
-        };
-        plan.schedule(at_ms, stop);
+        let is_graceful = random.chance(0.3);
+        plan.schedule(at_ms, Fault::stop(node, is_graceful));
 
         let restart_ms = at_ms + random.log_uniform_int(1, 5_000);
         if random.chance(0.8) {
@@ -103,14 +91,10 @@ pub(super) fn draw_crashes(plan: &mut Plan) {
 
 /// Draws one-off process pauses, and a gateway that stalls periodically.
 pub(super) fn draw_pauses(plan: &mut Plan) {
-    if let Some(mut random) = plan.enable_with_chance("pauses", 0.5) {
-        for _ in 0..random.between(1, 3) {
-            let at_ms = plan.draw_time_ms(&mut random);
-            let node = random.index(plan.nodes);
-            let for_ms = random.log_uniform_int(10, 10_000);
-            plan.schedule(at_ms, Fault::Pause { node, for_ms });
-        }
-    }
+    plan.maybe_add_some("pauses", 0.5, 1..=3, |plan, random| Fault::Pause {
+        node: random.index(plan.nodes),
+        for_ms: random.log_uniform_int(10, 10_000),
+    });
 
     if let Some(mut random) = plan.enable_with_chance("slow", 0.4) {
         let node = random.index(plan.nodes);
@@ -145,15 +129,11 @@ pub(super) fn draw_restarts(plan: &mut Plan) {
         }
     }
 
-    if let Some(mut random) = plan.enable_with_chance("rolling-restart", 0.5) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let restart = Fault::RollingRestart {
-            gap_ms: random.log_uniform_int(50, 3_000),
-            down_ms: random.log_uniform_int(1, 2_000),
-            leave: random.chance(0.5),
-        };
-        plan.schedule(at_ms, restart);
-    }
+    plan.maybe_add("rolling-restart", 0.5, |_, random| Fault::RollingRestart {
+        gap_ms: random.log_uniform_int(50, 3_000),
+        down_ms: random.log_uniform_int(1, 2_000),
+        leave: random.chance(0.5),
+    });
 }
 
 /// Makes gateways save their replicas to disk. Half of these plans also restart all gateways simultaneously, so
@@ -195,12 +175,10 @@ pub(super) fn draw_saves(plan: &mut Plan) {
 
 /// Draws a gateway whose machine is restored from a snapshot, and one that is replaced by a clone of a peer.
 pub(super) fn draw_restores_and_clones(plan: &mut Plan) {
-    if let Some(mut random) = plan.enable_with_chance("snapshots", 0.15) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let node = random.index(plan.nodes);
-        let after_ms = random.log_uniform_int(100, 5_000);
-        plan.schedule(at_ms, Fault::Restore { node, after_ms });
-    }
+    plan.maybe_add("snapshots", 0.15, |plan, random| Fault::Restore {
+        node: random.index(plan.nodes),
+        after_ms: random.log_uniform_int(100, 5_000),
+    });
 
     if let Some(mut random) = plan.enable_with_chance("clones", 0.2) {
         let at_ms = plan.draw_time_ms(&mut random);
@@ -223,12 +201,10 @@ pub(super) fn draw_names_and_versions(plan: &mut Plan) {
         }
     }
 
-    if let Some(mut random) = plan.enable_with_chance("versions", 0.25) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let node = random.index(plan.nodes);
-        let for_ms = random.log_uniform_int(200, 8_000);
-        plan.schedule(at_ms, Fault::NewerVersion { node, for_ms });
-    }
+    plan.maybe_add("versions", 0.25, |plan, random| Fault::NewerVersion {
+        node: random.index(plan.nodes),
+        for_ms: random.log_uniform_int(200, 8_000),
+    });
 }
 
 /// Draws membership service faults: false suspicions, and delayed, flapping or stale reports.

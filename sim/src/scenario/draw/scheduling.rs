@@ -13,7 +13,7 @@ use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 
 use super::seeds::is_zoned_seed;
 use super::serving::{self, EAGER_ADMISSION_CONTROL, plain_serving};
-use super::{links, nodes, zones};
+use super::{links, maybe_log_uniform, nodes, zones};
 use crate::kernel::Random;
 use crate::scenario::{
     Cut, DescriptionPlan, EnginePlan, Fault, PathFault, Plan, Serving, WorkerGroup,
@@ -63,24 +63,23 @@ pub(crate) fn draw_scheduling(seed: u64) -> Plan {
 
     let healed_at_ms = plan.faults_ms - HEALED_MS;
     if seed % 24 == 11 || (is_zoned_seed(seed) && seed % 6 == 1) {
-        return with_competing_tenants(plan, healed_at_ms);
+        draw_competing_tenants(&mut plan);
+    } else {
+        if random.chance(0.4) {
+            nodes::draw_clocks(&mut plan);
+        }
+        draw_path_faults(&mut plan, healed_at_ms);
+        draw_gateway_interruptions(&mut plan, healed_at_ms);
+        serving::draw_missing_start_times(&mut plan);
     }
-
-    if random.chance(0.4) {
-        nodes::draw_clocks(&mut plan);
-    }
-    draw_path_faults(&mut plan, healed_at_ms);
-    draw_gateway_interruptions(&mut plan, healed_at_ms);
-    serving::draw_missing_start_times(&mut plan);
     zones::draw_worker_zones(&mut plan, healed_at_ms);
 
     plan.events.sort_by_key(|event| event.at_ms);
     plan
 }
 
-/// Replaces the traffic by tenants with different weights and priorities that stay backlogged, and often adds clock faults. Any
-/// faults of a zone end by `healed_at_ms`.
-fn with_competing_tenants(mut plan: Plan, healed_at_ms: u64) -> Plan {
+/// Replaces the traffic by tenants with different weights and priorities that stay backlogged, and often adds clock faults.
+fn draw_competing_tenants(plan: &mut Plan) {
     let mut random = plan.random_stream("competing tenants");
     plan.faults_ms = random.between(70_000, 90_000);
     let serving = plan
@@ -116,11 +115,8 @@ fn with_competing_tenants(mut plan: Plan, healed_at_ms: u64) -> Plan {
     }
 
     if random.chance(0.7) {
-        nodes::draw_clocks(&mut plan);
+        nodes::draw_clocks(plan);
     }
-    zones::draw_worker_zones(&mut plan, healed_at_ms);
-    plan.events.sort_by_key(|event| event.at_ms);
-    plan
 }
 
 /// Adds the scheduler's features and faults to half of the plans that were drawn for their mesh faults.
@@ -225,13 +221,7 @@ fn draw_misleading_tenant(plan: &Plan, engine: &EnginePlan) -> Option<Traffic> {
     let clients = 1 + random.index(plan.workers);
     let duration_us = random.between(25_000_000, 35_000_000);
 
-    let mut workload = Traffic::new(
-        Sessions::Short,
-        Arrivals::Clients {
-            clients,
-            total: Some(clients),
-        },
-    );
+    let mut workload = closed_loop(clients, Some(clients));
     workload.client = ClientPlan {
         form: if random.chance(0.5) {
             RequestForm::IgnoredSequences(random.log_uniform_int(16, 1_024) as u16)
@@ -344,37 +334,31 @@ fn draw_gateway_interruptions(plan: &mut Plan, until_ms: u64) {
         let node = random.index(plan.nodes);
         for _ in 0..random.between(1, 6) {
             let for_ms = random.between(500, 4_000);
-            plan.schedule(
-                random.below(until_ms - for_ms),
-                Fault::Pause { node, for_ms },
-            );
+            let at_ms = random.below(until_ms - for_ms);
+            plan.schedule(at_ms, Fault::Pause { node, for_ms });
         }
     }
 
     if let Some(mut random) = plan.enable_with_chance("gateway restart", 0.15) {
         let node = random.index(plan.nodes);
         let (at_ms, for_ms) = draw_long_period(&mut random, until_ms);
-        let stop = if random.chance(0.5) {
-            Fault::Crash { node }
-        } else {
-            Fault::Leave { node }
-        };
-        plan.schedule(at_ms, stop);
+        let is_graceful = !random.chance(0.5);
+        plan.schedule(at_ms, Fault::stop(node, is_graceful));
         plan.schedule(at_ms + random.below(for_ms) + 1, Fault::Restart { node });
     }
 }
 
 /// Returns a closed loop that starts at `start_ms`. It keeps a standing queue of bounded length.
 pub(super) fn sudden_flood(clients: usize, start_ms: u64) -> Traffic {
-    let mut flood = Traffic::new(
-        Sessions::Short,
-        Arrivals::Clients {
-            clients,
-            total: None,
-        },
-    );
-    flood.load = load_step(0.0, start_ms);
-    flood
+    Traffic {
+        load: load_step(0.0, start_ms),
+        ..closed_loop(clients, None)
+    }
+}
+
+/// Returns clients that each send one short request after the other, until they have sent `total`.
+fn closed_loop(clients: usize, total: Option<usize>) -> Traffic {
+    Traffic::new(Sessions::Short, Arrivals::Clients { clients, total })
 }
 
 /// Returns a load profile that jumps from `factor` to the full load at `at_ms`.
@@ -402,9 +386,7 @@ fn draw_client(random: &mut Random, per_s: f64) -> ClientPlan {
         bytes_per_token: random.chance(0.7).then_some(4.0),
         streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
         has_session_ids: random.chance(0.5),
-        timeout_ms: random
-            .chance(0.15)
-            .then(|| random.log_uniform_int(1_000, 20_000)),
+        timeout_ms: maybe_log_uniform(random, 0.15, 1_000, 20_000),
         retries: random.chance(0.2).into(),
         ..ClientPlan::default()
     }

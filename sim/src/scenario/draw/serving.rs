@@ -4,8 +4,8 @@
 
 use covey_router::Tuning;
 
-use super::workers::{draw_cache, worker_down};
-use super::zones;
+use super::workers::{drain_label, draw_cache, worker_down};
+use super::{maybe_log_uniform, zones};
 use crate::kernel::Random;
 use crate::scenario::{
     AGREEMENT_US, CachePlan, EnginePlan, Fault, Method, Plan, Serving, WorkerGroup, WorkerRole,
@@ -149,9 +149,7 @@ fn draw_clients(plan: &Plan, tenants: usize, groups: &[WorkerGroup]) -> Vec<Clie
             bytes_per_token: random.chance(0.75).then_some(bytes_per_token),
             streaming: [0.0, 0.5, 1.0, 1.0][random.index(4)],
             has_session_ids: random.chance(0.5),
-            timeout_ms: random
-                .chance(0.2)
-                .then(|| random.log_uniform_int(20, 2_000)),
+            timeout_ms: maybe_log_uniform(&mut random, 0.2, 20, 2_000),
             retries: random.chance(0.2).into(),
             ..ClientPlan::default()
         });
@@ -191,13 +189,11 @@ pub(super) fn draw_missing_start_times(plan: &mut Plan) {
 
 /// Drains and restarts an engine that has no start time. An operator may also forget its cache at any moment.
 pub(super) fn draw_maintenance(plan: &mut Plan) {
-    if !plan
-        .serving
-        .as_ref()
-        .is_some_and(|serving| serving.engine.omits_start_time)
-    {
+    let serving = plan.serving.as_ref();
+    if !serving.is_some_and(|serving| serving.engine.omits_start_time) {
         return;
     }
+
     let mut random = plan.random_stream("maintenance");
     let node = random.index(plan.nodes);
     let worker = random.index(plan.workers);
@@ -205,14 +201,7 @@ pub(super) fn draw_maintenance(plan: &mut Plan) {
     // By this time, the owners have usually scraped counters that can fall.
     let at_ms = random.between(4_500, plan.faults_ms - 1_000);
     let for_ms = random.between(500, 3_000);
-    plan.schedule(
-        at_ms - 500,
-        Fault::Label {
-            node,
-            worker,
-            is_set: true,
-        },
-    );
+    plan.schedule(at_ms - 500, drain_label(node, worker));
     plan.schedule(at_ms, worker_down(worker, for_ms));
 
     if random.chance(0.5) {
@@ -223,20 +212,14 @@ pub(super) fn draw_maintenance(plan: &mut Plan) {
 
 /// Draws outages that each kill a range of consecutive workers.
 fn draw_engine_outages(plan: &mut Plan) {
-    let Some(mut random) = plan.enable_with_chance("outages", 0.5) else {
-        return;
-    };
-
-    for _ in 0..random.between(1, 3) {
-        let at_ms = plan.draw_time_ms(&mut random);
+    plan.maybe_add_some("outages", 0.5, 1..=3, |plan, random| {
         let worker = random.index(plan.workers);
-        let outage = Fault::WorkersDown {
+        Fault::WorkersDown {
             worker,
             count: random.between(1, (plan.workers - worker) as u64) as usize,
             for_ms: random.log_uniform_int(50, 6_000),
-        };
-        plan.schedule(at_ms, outage);
-    }
+        }
+    });
 }
 
 /// Disrupts a worker's *owners*, the two gateways that run its health checks on behalf of the mesh. Either one

@@ -18,29 +18,21 @@ const FEED_FAULTS_MS_MAX: u64 = 20_000;
 /// Draws engine restarts, and faults that make them hard to detect. Gateways detect a restart by probing the
 /// worker's boot ID, which identifies its process.
 pub(super) fn draw_engine_restarts(plan: &mut Plan) {
-    if let Some(mut random) = plan.enable_with_chance("engines", 0.5) {
-        for _ in 0..random.between(1, 4) {
-            let at_ms = plan.draw_time_ms(&mut random);
-            let worker = random.index(plan.workers);
-            plan.schedule(at_ms, Fault::WorkerRestart { worker });
-        }
-    }
+    plan.maybe_add_some("engines", 0.5, 1..=4, |plan, random| Fault::WorkerRestart {
+        worker: random.index(plan.workers),
+    });
 
     // An engine restarts with a boot ID that it has used before.
-    if let Some(mut random) = plan.enable_with_chance("tokens", 0.5) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let worker = random.index(plan.workers);
-        let process = random.below(3);
-        plan.schedule(at_ms, Fault::WorkerOldBootId { worker, process });
-    }
+    plan.maybe_add("tokens", 0.5, |plan, random| Fault::WorkerOldBootId {
+        worker: random.index(plan.workers),
+        process: random.below(3),
+    });
 
     // Two engines respond at the same address, so the boot ID flaps.
-    if let Some(mut random) = plan.enable_with_chance("token-flaps", 0.5) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let worker = random.index(plan.workers);
-        let for_ms = random.log_uniform_int(300, 8_000);
-        plan.schedule(at_ms, Fault::WorkerFlap { worker, for_ms });
-    }
+    plan.maybe_add("token-flaps", 0.5, |plan, random| Fault::WorkerFlap {
+        worker: random.index(plan.workers),
+        for_ms: random.log_uniform_int(300, 8_000),
+    });
 
     if let Some(mut random) = plan.enable_with_chance("probes", 0.5) {
         plan.probe_delay_ms = random.log_uniform_int(400, 8_000);
@@ -71,40 +63,28 @@ pub(super) fn draw_feeds(plan: &mut Plan) {
         plan.caches = (0..layouts).map(|_| draw_cache(&mut random)).collect();
     }
 
-    if let Some(mut random) = plan.enable_with_chance("subscriptions", 0.5) {
-        for _ in 0..random.between(1, 6) {
-            let at_ms = plan.draw_time_ms(&mut random);
-            let node = random.index(plan.nodes);
-            let worker = random.index(plan.workers);
-            plan.schedule(at_ms, Fault::Unsubscribe { node, worker });
+    plan.maybe_add_some("subscriptions", 0.5, 1..=6, |plan, random| {
+        Fault::Unsubscribe {
+            node: random.index(plan.nodes),
+            worker: random.index(plan.workers),
         }
-    }
+    });
 
     draw_invalidations(plan);
 }
 
 /// Draws workers that service discovery reports to only some of the gateways.
 pub(super) fn draw_partial_discovery(plan: &mut Plan) {
-    let Some(mut random) = plan.enable_with_chance("lists", 0.25) else {
-        return;
-    };
-
-    for _ in 0..random.between(1, 2 * plan.workers as u64) {
-        let at_ms = plan.draw_time_ms(&mut random);
+    let count = 1..=2 * plan.workers as u64;
+    plan.maybe_add_some("lists", 0.25, count, |plan, random| {
         let worker = random.index(plan.workers);
 
-        let mut node_mask = 0;
+        let mut nodes = 0;
         for _ in 0..random.log_uniform_int(1, plan.nodes as u64) {
-            node_mask |= 1 << random.index(plan.nodes);
+            nodes |= 1 << random.index(plan.nodes);
         }
-        plan.schedule(
-            at_ms,
-            Fault::ListedBy {
-                worker,
-                nodes: node_mask,
-            },
-        );
-    }
+        Fault::ListedBy { worker, nodes }
+    });
 }
 
 /// Cuts the mesh in two for up to four minutes, and gives the two sides different worker lists.
@@ -180,74 +160,60 @@ pub(super) fn draw_removals(plan: &mut Plan) {
         }
     }
 
-    if let Some(mut random) = plan.enable_with_chance("deployments", 0.4) {
-        for _ in 0..random.between(1, 5) {
-            let at_ms = plan.draw_time_ms(&mut random);
-            let worker = random.index(plan.workers);
-            let deployment = Fault::Deploy {
-                worker,
-                count: random.between(1, (plan.workers - worker) as u64) as usize,
-                is_reported: random.chance(0.7),
-            };
-            plan.schedule(at_ms, deployment);
+    plan.maybe_add_some("deployments", 0.4, 1..=5, |plan, random| {
+        let worker = random.index(plan.workers);
+        Fault::Deploy {
+            worker,
+            count: random.between(1, (plan.workers - worker) as u64) as usize,
+            is_reported: random.chance(0.7),
         }
-    }
+    });
 }
 
 /// Sometimes disables workers, and enables some of them again. Clients would be left without workers.
 pub(super) fn draw_disabled_workers(plan: &mut Plan) {
-    let Some(mut random) = plan.enable_with_chance("disabled workers", 0.3) else {
-        return;
-    };
     if plan.serving.is_some() {
         return;
     }
 
-    for _ in 0..random.between(1, 6) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let command = Fault::Disable {
+    plan.maybe_add_some("disabled workers", 0.3, 1..=6, |plan, random| {
+        Fault::Disable {
             node: random.index(plan.nodes),
             worker: random.index(plan.workers),
             is_set: random.chance(0.75),
-        };
-        plan.schedule(at_ms, command);
-    }
+        }
+    });
 }
 
 /// Draws operator commands that set or remove a worker label.
 pub(super) fn draw_labels(plan: &mut Plan) {
-    let Some(mut random) = plan.enable_with_chance("labels", 0.5) else {
-        return;
-    };
-
-    for _ in 0..random.between(1, 6) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let change = Fault::Label {
-            node: random.index(plan.nodes),
-            worker: random.index(plan.workers),
-            is_set: random.chance(0.6),
-        };
-        plan.schedule(at_ms, change);
-    }
+    plan.maybe_add_some("labels", 0.5, 1..=6, |plan, random| Fault::Label {
+        node: random.index(plan.nodes),
+        worker: random.index(plan.workers),
+        is_set: random.chance(0.6),
+    });
 }
 
 /// Draws changes to a worker's reported cache size, and an operator command that makes the mesh forget which
 /// prompts it routed to a worker.
 pub(super) fn draw_capacities(plan: &mut Plan) {
-    if let Some(mut random) = plan.enable_with_chance("capacities", 0.5) {
-        for _ in 0..random.between(1, 4) {
-            let at_ms = plan.draw_time_ms(&mut random);
-            let worker = random.index(plan.workers);
-            let tokens = random.log_uniform_int(64, plan.capacity_tokens.max(64) * 4);
-            plan.schedule(at_ms, Fault::Capacity { worker, tokens });
-        }
-    }
+    plan.maybe_add_some("capacities", 0.5, 1..=4, |plan, random| Fault::Capacity {
+        worker: random.index(plan.workers),
+        tokens: random.log_uniform_int(64, plan.capacity_tokens.max(64) * 4),
+    });
 
-    if let Some(mut random) = plan.enable_with_chance("resets", 0.5) {
-        let at_ms = plan.draw_time_ms(&mut random);
-        let node = random.index(plan.nodes);
-        let worker = random.index(plan.workers);
-        plan.schedule(at_ms, Fault::Reset { node, worker });
+    plan.maybe_add("resets", 0.5, |plan, random| Fault::Reset {
+        node: random.index(plan.nodes),
+        worker: random.index(plan.workers),
+    });
+}
+
+/// Returns an operator's command to drain a worker, which sets a label.
+pub(super) const fn drain_label(node: usize, worker: usize) -> Fault {
+    Fault::Label {
+        node,
+        worker,
+        is_set: true,
     }
 }
 
@@ -293,14 +259,13 @@ pub(super) fn draw_cache(random: &mut Random) -> CachePlan {
     }
     random.shuffle(&mut groups);
 
-    let has_host_memory = random.chance(0.5);
-    CachePlan {
+    let mut cache = CachePlan {
         groups,
-        host_blocks: if has_host_memory {
-            random.log_uniform_int(8, 160)
-        } else {
-            0
-        },
-        has_self_describing_events: has_host_memory && random.chance(0.5),
+        ..CachePlan::default()
+    };
+    if random.chance(0.5) {
+        cache.host_blocks = random.log_uniform_int(8, 160);
+        cache.has_self_describing_events = random.chance(0.5);
     }
+    cache
 }

@@ -25,8 +25,9 @@ pub(super) fn draw_worker_zones(plan: &mut Plan, until_ms: u64) {
     }
 
     let mut random = plan.random_stream("worker zones");
-    let zones = draw_zone_layout(plan.nodes, &mut random);
-    draw_zone_delays(plan, &zones, &mut random);
+    let spans = draw_zone_spans(plan.nodes, &mut random);
+    let zones = draw_zone_lists(&spans, &mut random);
+    draw_zone_delays(plan, &spans, &mut random);
     let groups = draw_zoned_groups(plan, &zones, &mut random);
     draw_zone_faults(plan, &zones, &groups, until_ms);
 
@@ -55,19 +56,25 @@ pub(super) fn draw_worker_zones(plan: &mut Plan, until_ms: u64) {
     }
 }
 
-/// Draws the zones' gateways, and sometimes lists that leave out other zones.
-fn draw_zone_layout(nodes: usize, random: &mut Random) -> Vec<Zone> {
+/// Divides the gateways evenly into two or three zones.
+pub(super) fn draw_zone_spans(nodes: usize, random: &mut Random) -> Vec<Span> {
     let count = nodes.min(2 + random.index(2));
-    let name = |zone: usize| format!("z{zone}");
     let start = |zone: usize| zone * nodes / count;
+    let span = |zone: usize| Span::new(start(zone), start(zone + 1) - 1);
+    (0..count).map(span).collect()
+}
+
+/// Names the zones, and sometimes gives them worker lists that leave out other zones.
+fn draw_zone_lists(spans: &[Span], random: &mut Random) -> Vec<Zone> {
+    let name = |zone: usize| format!("z{zone}");
     let do_lists_differ = random.chance(0.4);
 
     let mut zones = Vec::new();
-    for zone in 0..count {
-        let listed = (0..count).filter(|other| *other == zone || random.chance(0.5));
+    for (zone, &gateways) in spans.iter().enumerate() {
+        let listed = (0..spans.len()).filter(|other| *other == zone || random.chance(0.5));
         zones.push(Zone {
             name: name(zone),
-            gateways: Span::new(start(zone), start(zone + 1) - 1),
+            gateways,
             lists: do_lists_differ.then(|| listed.map(name).collect()),
         });
     }
@@ -75,20 +82,14 @@ fn draw_zone_layout(nodes: usize, random: &mut Random) -> Vec<Zone> {
 }
 
 /// Replaces any zones that were drawn for the gateways alone.
-fn draw_zone_delays(plan: &mut Plan, zones: &[Zone], random: &mut Random) {
+fn draw_zone_delays(plan: &mut Plan, spans: &[Span], random: &mut Random) {
     plan.network.overrides.clear();
 
-    for (index, other) in zones.iter().enumerate() {
-        for one in &zones[..index] {
-            let links = Cut::Between {
-                one: one.gateways,
-                other: other.gateways,
-            };
-            plan.network.overrides.push(PathOverride {
-                delay_us: Some(random.log_uniform_int(10_000, 150_000)),
-                ..PathOverride::new(links)
-            });
-        }
+    for links in Cut::between_pairs(spans) {
+        plan.network.overrides.push(PathOverride {
+            delay_us: Some(random.log_uniform_int(10_000, 150_000)),
+            ..PathOverride::new(links)
+        });
     }
 }
 

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value};
 
 use super::decode::deserialize;
-use super::error::{KeyError, Under};
+use super::error::{KeyError, KeyResult, Under};
 use crate::scenario::{InvalidPlan, Plan};
 
 /// Plan fields that are top-level keys in a scenario file, as `(field, key)`.
@@ -20,7 +20,7 @@ const TOP_LEVEL: [(&str, &str); 3] = [
 
 /// Overrides plan fields with the `[advanced]` table, and validates the result. The table's `events` are added to the
 /// plan's existing events instead of replacing them.
-pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Plan, KeyError> {
+pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> KeyResult<Plan> {
     if !advanced.is_empty() {
         let existing_events = std::mem::take(&mut plan.events);
         let mut fields = serde_json::to_value(&plan).expect("the plan should be serializable");
@@ -40,7 +40,7 @@ pub(super) fn apply(mut plan: Plan, advanced: &Map<String, Value>) -> Result<Pla
 }
 
 /// Rejects the plan fields that only a protocol test uses. Other scenarios derive them from their workloads.
-pub(super) fn reject_protocol_test_fields(advanced: &Map<String, Value>) -> Result<(), KeyError> {
+pub(super) fn reject_protocol_test_fields(advanced: &Map<String, Value>) -> KeyResult<()> {
     for field in ["faults_ms", "ops_per_min", "sessions", "depth_max"] {
         if advanced.contains_key(field) {
             let problem = "this key requires `protocol_test = true`";

@@ -1,6 +1,6 @@
 //! Turns a scenario file's `[autoscaler]` table into the plan's autoscaler.
 
-use super::error::{KeyError, in_range};
+use super::error::{KeyError, KeyResult, in_range};
 use super::groups::WORKERS_MAX;
 use super::keys::{AutoscalerKeys, Keys};
 use crate::scenario::{AutoscalerPlan, Plan, ScalingMetric};
@@ -9,7 +9,7 @@ use crate::scenario::{AutoscalerPlan, Plan, ScalingMetric};
 const GROWTH_MAX: usize = 4;
 
 /// Rejects the scenarios that an autoscaler cannot run in.
-pub(super) fn check(keys: &Keys) -> Result<(), KeyError> {
+pub(super) fn check(keys: &Keys) -> KeyResult<()> {
     let Some(autoscaler) = &keys.autoscaler else {
         return Ok(());
     };
@@ -34,7 +34,7 @@ pub(super) fn check(keys: &Keys) -> Result<(), KeyError> {
 }
 
 /// Adds the autoscaler to a plan, together with the workers that it may start. `scale` is the factor of `--quick`.
-pub(super) fn add_to(plan: &mut Plan, keys: &AutoscalerKeys, scale: f64) -> Result<(), KeyError> {
+pub(super) fn add_to(plan: &mut Plan, keys: &AutoscalerKeys, scale: f64) -> KeyResult<()> {
     let Some(serving) = &mut plan.serving else {
         return Ok(());
     };
@@ -47,16 +47,12 @@ pub(super) fn add_to(plan: &mut Plan, keys: &AutoscalerKeys, scale: f64) -> Resu
         None => (GROWTH_MAX * initial_workers).min(WORKERS_MAX),
     };
     if workers_min > initial_workers {
-        return Err(KeyError::new(
-            "min_workers",
-            "must not exceed `workers`, the initial size",
-        ));
+        let problem = "must not exceed `workers`, the initial size";
+        return Err(KeyError::new("min_workers", problem));
     }
     if workers_max < initial_workers {
-        return Err(KeyError::new(
-            "max_workers",
-            "must be at least `workers`, the initial size",
-        ));
+        let problem = "must be at least `workers`, the initial size";
+        return Err(KeyError::new("max_workers", problem));
     }
 
     serving.autoscaler = Some(AutoscalerPlan {
@@ -77,7 +73,7 @@ pub(super) fn add_to(plan: &mut Plan, keys: &AutoscalerKeys, scale: f64) -> Resu
     Ok(())
 }
 
-fn threshold(keys: &AutoscalerKeys) -> Result<f64, KeyError> {
+fn threshold(keys: &AutoscalerKeys) -> KeyResult<f64> {
     let threshold = keys.threshold.unwrap_or(match keys.metric {
         ScalingMetric::DesiredWorkers => 1.0,
         ScalingMetric::KvCacheUsage => 0.5,
@@ -89,10 +85,8 @@ fn threshold(keys: &AutoscalerKeys) -> Result<f64, KeyError> {
         return Err(KeyError::new("threshold", "must be greater than 0"));
     }
     if keys.metric == ScalingMetric::KvCacheUsage && threshold > 1.0 {
-        return Err(KeyError::new(
-            "threshold",
-            "KV cache usage is a fraction; write 0.5 for 50 %",
-        ));
+        let problem = "KV cache usage is a fraction; write 0.5 for 50 %";
+        return Err(KeyError::new("threshold", problem));
     }
     Ok(threshold)
 }

@@ -5,7 +5,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::error::{KeyError, Under, suggest};
+use super::error::{KeyError, KeyResult, Under, suggest};
 use super::keys::Keys;
 
 /// Top-level keys whose value must be a single table.
@@ -13,7 +13,7 @@ const TABLES: [&str; 5] = ["engine", "limits", "network", "slo", "expect"];
 
 /// Rejects values that serde would silently misread. Serde treats a list as a struct's fields in order, and `nan` or
 /// `inf` as a missing value.
-pub(super) fn check_values(file: &Value) -> Result<(), KeyError> {
+pub(super) fn check_values(file: &Value) -> KeyResult<()> {
     if let Some(key) = TABLES.iter().find(|key| file[**key].is_array()) {
         let problem = format!("expected one table, not a list; write its header as [{key}]");
         return Err(KeyError::new(key, problem));
@@ -22,7 +22,7 @@ pub(super) fn check_values(file: &Value) -> Result<(), KeyError> {
 }
 
 /// Recursively rejects nulls. TOML has no null, so they can only come from `nan` or `inf`.
-fn check_finite(value: &Value) -> Result<(), KeyError> {
+fn check_finite(value: &Value) -> KeyResult<()> {
     match value {
         Value::Null => return Err(KeyError::here("must be a finite number")),
         Value::Object(table) => {
@@ -41,7 +41,7 @@ fn check_finite(value: &Value) -> Result<(), KeyError> {
 }
 
 /// Deserializes a file or a table. An error includes the path of the offending key.
-pub(super) fn deserialize<T: DeserializeOwned>(value: Value) -> Result<T, KeyError> {
+pub(super) fn deserialize<T: DeserializeOwned>(value: Value) -> KeyResult<T> {
     serde_path_to_error::deserialize(value).map_err(|error| KeyError {
         key: error.path().to_string(),
         problem: explain(&error.inner().to_string()),

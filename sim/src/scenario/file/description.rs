@@ -9,7 +9,7 @@ use covey_mesh::limits::GATEWAYS_MAX;
 
 use covey_status::small_file::{self, SETTINGS_MIB_MAX};
 
-use super::error::{FileError, KeyError, Under, in_range};
+use super::error::{FileError, KeyError, KeyResult, Under, in_range};
 use super::expect::RunMode;
 use super::keys::{Keys, NetworkKeys, SloKeys};
 use super::origin::Origin;
@@ -219,7 +219,7 @@ impl Description {
     }
 
     /// Schedules the faults, and assembles and validates the scenario for the given group sizes and workloads.
-    fn build(&self, group_sizes: &[usize], workloads: Vec<Traffic>) -> Result<Scenario, KeyError> {
+    fn build(&self, group_sizes: &[usize], workloads: Vec<Traffic>) -> KeyResult<Scenario> {
         let keys = &self.keys;
         let fleet = FleetSize {
             gateways: in_range("gateways", keys.gateways, 1, GATEWAYS_MAX)?,
@@ -297,7 +297,7 @@ impl Description {
     }
 
     /// Returns how many seeds each method runs with.
-    fn seed_count(&self) -> Result<u64, KeyError> {
+    fn seed_count(&self) -> KeyResult<u64> {
         let default = if self.total_workers() <= SMALL_FLEET_WORKERS_MAX {
             SMALL_FLEET_SEEDS
         } else {
@@ -377,14 +377,12 @@ fn quick_workers(workloads: &[Traffic], configured: usize) -> usize {
 }
 
 /// Returns a plan with the file's seed, gateways and network, and defaults for everything else.
-fn gateway_plan(keys: &Keys, zones: &[Zone]) -> Result<Plan, KeyError> {
+fn gateway_plan(keys: &Keys, zones: &[Zone]) -> KeyResult<Plan> {
     if let Some(interval) = keys.save_interval
         && !(100..=86_400_000).contains(&interval.ms())
     {
-        return Err(KeyError::new(
-            "save_interval",
-            "must be between \"100ms\" and \"24h\"",
-        ));
+        let problem = "must be between \"100ms\" and \"24h\"";
+        return Err(KeyError::new("save_interval", problem));
     }
 
     Ok(Plan {
@@ -403,7 +401,7 @@ fn gateway_plan(keys: &Keys, zones: &[Zone]) -> Result<Plan, KeyError> {
 }
 
 /// Validates the list of routing methods in `compare`.
-fn check_methods(keys: &Keys) -> Result<(), KeyError> {
+fn check_methods(keys: &Keys) -> KeyResult<()> {
     if keys.compare.is_empty() {
         let problem = "list at least one method, such as \"covey\"";
         return Err(KeyError::new("compare", problem));
@@ -424,7 +422,7 @@ fn check_methods(keys: &Keys) -> Result<(), KeyError> {
 }
 
 /// Rejects clients in a protocol test, and generated operations in any other scenario.
-fn check_protocol_test(keys: &Keys, overrides: Overrides<'_>) -> Result<(), KeyError> {
+fn check_protocol_test(keys: &Keys, overrides: Overrides<'_>) -> KeyResult<()> {
     if !keys.protocol_test {
         return advanced::reject_protocol_test_fields(&keys.advanced);
     }
@@ -441,7 +439,7 @@ fn has_worker_zones(keys: &Keys) -> bool {
 }
 
 /// Rejects the keys that have no effect unless workers are in zones.
-fn check_zone_keys(keys: &Keys) -> Result<(), KeyError> {
+fn check_zone_keys(keys: &Keys) -> KeyResult<()> {
     if has_worker_zones(keys) {
         return Ok(());
     }
@@ -457,7 +455,7 @@ fn check_zone_keys(keys: &Keys) -> Result<(), KeyError> {
 }
 
 /// Rejects `--set workload.sessions` if the trace from `--trace` would ignore it.
-fn check_rate_is_used(workload: &Traffic) -> Result<(), KeyError> {
+fn check_rate_is_used(workload: &Traffic) -> KeyResult<()> {
     let problem = match workload.arrivals {
         Arrivals::Rate { .. } => return Ok(()),
         Arrivals::Recorded { .. } => {

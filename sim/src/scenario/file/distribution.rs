@@ -4,18 +4,13 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::decode::deserialize;
-use super::error::{KeyError, Under, in_range};
+use super::error::{KeyError, KeyResult, Under, in_range};
 use super::quantity::{Time, text_of};
 use crate::workload::generate::PAUSE_US_MAX;
 use crate::workload::{Distribution, DistributionFamily};
 
 /// Parses the value of `key` as a distribution of whole numbers from `min` to `max`.
-pub(super) fn parse_count(
-    key: &str,
-    value: &Value,
-    min: u64,
-    max: u64,
-) -> Result<Distribution, KeyError> {
+pub(super) fn parse_count(key: &str, value: &Value, min: u64, max: u64) -> KeyResult<Distribution> {
     Domain::Count { min, max }
         .parse_distribution(value)
         .under(key)
@@ -35,7 +30,7 @@ struct DistributionKeys {
 
 impl DistributionKeys {
     /// Accepts a table, or a single value or `"MIN..MAX"` range as shorthand for `min` and `max`.
-    fn from_value(value: &Value) -> Result<Self, KeyError> {
+    fn from_value(value: &Value) -> KeyResult<Self> {
         if value.is_object() {
             return deserialize(value.clone());
         }
@@ -62,7 +57,7 @@ impl Domain {
 
     /// Parses a distribution. A mean makes it exponential, a median with p99 or sigma makes it log-normal, and bounds
     /// alone make it uniform.
-    pub(super) fn parse_distribution(self, value: &Value) -> Result<Distribution, KeyError> {
+    pub(super) fn parse_distribution(self, value: &Value) -> KeyResult<Distribution> {
         let keys = DistributionKeys::from_value(value)?;
         let parse = |value: Option<Value>| value.map(|value| self.parse_number(value)).transpose();
         let min = parse(keys.min)?;
@@ -90,9 +85,8 @@ impl Domain {
         let min = min.unwrap_or(default_min as f64);
         let max = max.unwrap_or(default_max as f64);
         if min.fract() != 0.0 || max.fract() != 0.0 {
-            return Err(KeyError::here(
-                "expected whole numbers, or a table such as { mean = 2.5 }",
-            ));
+            let problem = "expected whole numbers, or a table such as { mean = 2.5 }";
+            return Err(KeyError::here(problem));
         }
 
         let parameters = [Some(min), mean, median, p99, Some(max)];
@@ -110,7 +104,7 @@ impl Domain {
     }
 
     /// Parses one parameter. Durations are returned in microseconds.
-    fn parse_number(self, value: Value) -> Result<f64, KeyError> {
+    fn parse_number(self, value: Value) -> KeyResult<f64> {
         match self {
             Self::Duration => {
                 let time = Time::try_from(value).map_err(KeyError::here)?;

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::engine_profile::StepTimeRange;
-use super::error::{KeyError, suggest};
+use super::error::{KeyError, KeyResult, suggest};
 
 /// A built-in file with one table per preset.
 type ByName<T> = LazyLock<BTreeMap<String, T>>;
@@ -32,13 +32,11 @@ pub(super) struct Preset {
 }
 
 impl Preset {
-    pub(super) fn find(name: &str) -> Result<&'static Self, KeyError> {
+    pub(super) fn find(name: &str) -> KeyResult<&'static Self> {
         PRESETS.get(name).ok_or_else(|| {
             let names: Vec<_> = PRESETS.keys().map(String::as_str).collect();
-            KeyError::new(
-                "preset",
-                format!("unknown preset `{name}`; {}", suggest(name, &names)),
-            )
+            let problem = format!("unknown preset `{name}`; {}", suggest(name, &names));
+            KeyError::new("preset", problem)
         })
     }
 

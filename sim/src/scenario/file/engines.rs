@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use super::decode::deserialize;
 use super::engine_presets::{MeasuredErrors, Preset};
 use super::engine_profile::{EngineProfile, Gpus};
-use super::error::{KeyError, Under, in_range, suggest};
+use super::error::{KeyError, KeyResult, Under, in_range, suggest};
 use super::keys::EngineKeys;
 use super::quantity::text_of;
 
@@ -48,7 +48,7 @@ pub(super) fn resolve(
     top_level: &EngineTable,
     group: &EngineTable,
     folder: &Path,
-) -> Result<(EngineKeys, EngineProfile), KeyError> {
+) -> KeyResult<(EngineKeys, EngineProfile)> {
     let explicit = explicit_table(top_level, group)?;
     if !names_deployment(&explicit) {
         if explicit.contains_key("kv_cache_memory") {
@@ -87,12 +87,12 @@ pub(super) fn resolve(
 }
 
 /// Validates a table's key names, value types and preset, without requiring a complete deployment.
-pub(super) fn check_keys(table: &EngineTable) -> Result<(), KeyError> {
+pub(super) fn check_keys(table: &EngineTable) -> KeyResult<()> {
     with_preset_expanded(table).map(drop)
 }
 
 /// Returns the block size that a table states, if any.
-pub(super) fn stated_block_tokens(table: &EngineTable) -> Result<Option<u32>, KeyError> {
+pub(super) fn stated_block_tokens(table: &EngineTable) -> KeyResult<Option<u32>> {
     Ok(engine_keys(table.clone())?.block_tokens)
 }
 
@@ -102,7 +102,7 @@ pub(super) fn names_deployment(table: &EngineTable) -> bool {
 }
 
 /// Deserializes a table. Precisions ignore case, because model cards and our own reports write them as "FP8".
-fn engine_keys(mut table: EngineTable) -> Result<EngineKeys, KeyError> {
+fn engine_keys(mut table: EngineTable) -> KeyResult<EngineKeys> {
     for key in ["weights", "kv_cache"] {
         if let Some(Value::String(precision)) = table.get_mut(key) {
             precision.make_ascii_lowercase();
@@ -112,7 +112,7 @@ fn engine_keys(mut table: EngineTable) -> Result<EngineKeys, KeyError> {
 }
 
 /// Merges the keys that the file states, either directly or through a preset's deployment.
-fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> Result<EngineTable, KeyError> {
+fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> KeyResult<EngineTable> {
     let mut table = with_preset_expanded(top_level)?;
 
     // A preset's precisions belong to the preset's model.
@@ -131,7 +131,7 @@ fn explicit_table(top_level: &EngineTable, group: &EngineTable) -> Result<Engine
 }
 
 /// Adds a preset's deployment keys to a table, unless the table sets them itself.
-fn with_preset_expanded(table: &EngineTable) -> Result<EngineTable, KeyError> {
+fn with_preset_expanded(table: &EngineTable) -> KeyResult<EngineTable> {
     if CACHE_SIZE_KEYS.iter().all(|key| table.contains_key(*key)) {
         let problem = "`kv_cache_memory` already sets the cache size; remove one of the two keys";
         return Err(KeyError::new("cache_tokens", problem));
@@ -142,10 +142,8 @@ fn with_preset_expanded(table: &EngineTable) -> Result<EngineTable, KeyError> {
         return Ok(table.clone());
     };
     if keys.model.is_some() {
-        return Err(KeyError::new(
-            "model",
-            "`preset` already selects a model; remove one of the two keys",
-        ));
+        let problem = "`preset` already selects a model; remove one of the two keys";
+        return Err(KeyError::new("model", problem));
     }
 
     let mut expanded = Preset::find(&name)?.deployment.clone();
@@ -164,7 +162,7 @@ struct DerivedEngine {
 }
 
 impl DerivedEngine {
-    fn new(keys: &EngineKeys, folder: &Path) -> Result<Self, KeyError> {
+    fn new(keys: &EngineKeys, folder: &Path) -> KeyResult<Self> {
         let deployment = read_deployment(keys, folder)?;
         let cache = match &keys.kv_cache_memory {
             Some(size) => KvCache::with_memory(&deployment, parse_cache_bytes(size)?),
@@ -190,7 +188,7 @@ impl DerivedEngine {
     }
 
     /// Switches to a preset's fitted speeds, unless other keys have changed the deployment that was measured.
-    fn apply_fit(&mut self, preset_name: &str) -> Result<(), KeyError> {
+    fn apply_fit(&mut self, preset_name: &str) -> KeyResult<()> {
         let preset = Preset::find(preset_name)?;
         let measured = Deployment {
             // The memory utilization only affects the cache size.
@@ -270,12 +268,8 @@ impl DerivedEngine {
 
     /// Says where the speeds come from, and how well they agree with real GPUs.
     fn accuracy_note(&self) -> String {
-        let MeasuredErrors {
-            points,
-            median_percent,
-            p90_percent,
-            ..
-        } = self.errors;
+        let errors = self.errors;
+        let points = errors.points;
         let source = match self.fitted_to {
             Some(engine) => format!("fitted to {points} published measurements of {engine}"),
             None => format!(
@@ -286,13 +280,13 @@ impl DerivedEngine {
         let deployment = &self.deployment;
         format!(
             "The speeds of {deployment} ({} weights, {} KV cache) are {source}. The median throughput error is \
-             {median_percent} % (p90: {p90_percent} %).",
-            deployment.weights, deployment.kv_cache
+             {} % (p90: {} %).",
+            deployment.weights, deployment.kv_cache, errors.median_percent, errors.p90_percent
         )
     }
 }
 
-fn parse_cache_bytes(size: &Value) -> Result<f64, KeyError> {
+fn parse_cache_bytes(size: &Value) -> KeyResult<f64> {
     // A bare fraction such as 19.5 was not meant as a number of bytes.
     let parsed = if size.is_f64() {
         None
@@ -308,7 +302,7 @@ fn parse_cache_bytes(size: &Value) -> Result<f64, KeyError> {
 }
 
 /// Validates the deployment keys, and applies their defaults.
-fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyError> {
+fn read_deployment(keys: &EngineKeys, folder: &Path) -> KeyResult<Deployment> {
     let Some(model) = &keys.model else {
         let problem = "required with keys such as `gpu`; name a model such as \"Qwen3-32B\", or its config.json";
         return Err(KeyError::new("model", problem));
@@ -321,10 +315,8 @@ fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyEr
             Some(name) => format!("unknown GPU `{name}`"),
             None => "required with `model`".to_owned(),
         };
-        KeyError::new(
-            "gpu",
-            format!("{problem}; expected one of: {}", names.join(", ")),
-        )
+        let names = names.join(", ");
+        KeyError::new("gpu", format!("{problem}; expected one of: {names}"))
     })?;
 
     let weights = keys.weights.or(model.weights).ok_or_else(|| {
@@ -348,7 +340,7 @@ fn read_deployment(keys: &EngineKeys, folder: &Path) -> Result<Deployment, KeyEr
 }
 
 /// Finds a built-in model by name, or reads a `config.json` given its own path or its directory's.
-fn read_model(name: &str, folder: &Path) -> Result<Model, KeyError> {
+fn read_model(name: &str, folder: &Path) -> KeyResult<Model> {
     let is_explicit_path =
         name.starts_with(['.', '/']) || folder.join(name).join("config.json").is_file();
     if !is_explicit_path && let Some(model) = catalog::find(name) {
@@ -359,9 +351,7 @@ fn read_model(name: &str, folder: &Path) -> Result<Model, KeyError> {
     if path.is_dir() {
         path.push("config.json");
     }
-    let is_json = path
-        .extension()
-        .is_some_and(|extension| extension == "json");
+    let is_json = path.extension() == Some("json".as_ref());
     if !is_explicit_path && !is_json && !path.exists() {
         let repository = name.rsplit('/').next().unwrap_or(name);
         return Err(KeyError::here(format!(
@@ -382,23 +372,16 @@ fn read_model(name: &str, folder: &Path) -> Result<Model, KeyError> {
         config.insert("quantization_config".to_owned(), quantization);
     }
 
-    Model::from_config(
-        name.trim_end_matches("/config.json"),
-        &Value::Object(config),
-    )
-    .map_err(|error| file_error(&path, error))
+    let model_name = name.trim_end_matches("/config.json");
+    Model::from_config(model_name, &config.into()).map_err(|error| file_error(&path, error))
 }
 
 /// Reads one of a model's configuration files.
-fn read_json_object(path: &Path) -> Result<Map<String, Value>, KeyError> {
-    if path
-        .metadata()
-        .is_ok_and(|file| file.len() > CONFIG_BYTES_MAX)
-    {
-        return Err(file_error(
-            path,
-            "the file is too large to be a config.json",
-        ));
+fn read_json_object(path: &Path) -> KeyResult<Map<String, Value>> {
+    let size = path.metadata().map_or(0, |file| file.len());
+    if size > CONFIG_BYTES_MAX {
+        let problem = "the file is too large to be a config.json";
+        return Err(file_error(path, problem));
     }
     let text = std::fs::read_to_string(path).map_err(|error| file_error(path, error))?;
 

@@ -105,6 +105,9 @@ impl FileError {
     }
 }
 
+/// The result of validating a part of a scenario file.
+pub(super) type KeyResult<T> = Result<T, KeyError>;
+
 /// An invalid key that has not been located in the source text yet.
 #[derive(Debug)]
 pub(super) struct KeyError {
@@ -160,14 +163,14 @@ pub(super) trait Under {
     fn under(self, table: &str) -> Self;
 }
 
-impl<T> Under for Result<T, KeyError> {
+impl<T> Under for KeyResult<T> {
     fn under(self, table: &str) -> Self {
         self.map_err(|error| error.under(table))
     }
 }
 
 /// Returns `value` if it is in `min..=max`, and an error for `key` otherwise.
-pub(super) fn in_range<T>(key: &str, value: T, min: T, max: T) -> Result<T, KeyError>
+pub(super) fn in_range<T>(key: &str, value: T, min: T, max: T) -> KeyResult<T>
 where
     T: Copy + PartialOrd + fmt::Display,
 {
@@ -177,15 +180,6 @@ where
 
     let problem = format!("{value} is out of range; expected {min} to {max}");
     Err(KeyError::new(key, problem))
-}
-
-/// Returns the path of a key within a table. The top level has the empty path.
-pub(super) fn child_path(table: &str, key: &str) -> String {
-    if table.is_empty() {
-        key.to_owned()
-    } else {
-        format!("{table}.{key}")
-    }
 }
 
 /// Like [`str::strip_prefix`], but only matches whole path segments.
@@ -201,10 +195,8 @@ fn find_line(text: &str, key: &str) -> Option<usize> {
 
     let mut current = &root;
     let mut offset = None;
-    for segment in key
-        .split(['.', '[', ']'])
-        .filter(|segment| !segment.is_empty())
-    {
+    let segments = key.split(['.', '[', ']']);
+    for segment in segments.filter(|segment| !segment.is_empty()) {
         let child = match segment.parse::<usize>() {
             Ok(index) => current.get_ref().get(index),
             Err(_) => current.get_ref().get(segment),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use strum::IntoStaticStr;
 
-use super::error::{KeyError, Under, suggest};
+use super::error::{KeyError, KeyResult, Under, suggest};
 use super::quantity::{Bandwidth, duration, number, rate_per_s, text_of};
 use crate::scenario::{Checks, Method};
 use crate::workload::Traffic;
@@ -102,12 +102,13 @@ pub(super) enum RunMode {
 
 impl ExpectKeys {
     /// Rejects expectations that the scenario cannot measure, and returns how thoroughly to check invariants.
-    pub(super) fn checks(&self, first: Method, mode: RunMode) -> Result<Checks, KeyError> {
+    pub(super) fn checks(&self, first: Method, mode: RunMode) -> KeyResult<Checks> {
         let reject = |key, problem: &str| Err(KeyError::new(key, problem).under("expect"));
         let no_requests = "a protocol test does not measure requests; use `check = true` instead";
 
-        for (key, metric, _) in self.conditions() {
-            let measures_mesh = matches!(metric, Metric::Mesh(_));
+        for (metric, _) in self.conditions() {
+            let key: &str = metric.into();
+            let measures_mesh = metric.is_of_mesh();
             if measures_mesh && !first.has_mesh() {
                 let problem =
                     format!("expectations apply to the first method, and `{first}` has no mesh");
@@ -134,7 +135,7 @@ impl ExpectKeys {
     }
 
     /// Rejects an expectation about zones if no worker is in one.
-    pub(super) fn check_zones(&self, has_worker_zones: bool) -> Result<(), KeyError> {
+    pub(super) fn check_zones(&self, has_worker_zones: bool) -> KeyResult<()> {
         let mut tables = self.by_workload.values().chain([self]);
         if has_worker_zones || tables.all(|table| table.spillover.is_none()) {
             return Ok(());
@@ -149,7 +150,7 @@ impl ExpectKeys {
         &self,
         load_scale: f64,
         workloads: &[Traffic],
-    ) -> Result<Vec<Expectation>, KeyError> {
+    ) -> KeyResult<Vec<Expectation>> {
         let mut expectations = self.parse_conditions(load_scale).under("expect")?;
 
         let names: Vec<_> = workloads
@@ -170,14 +171,8 @@ impl ExpectKeys {
     }
 
     /// Parses one table in `by_workload`.
-    fn parse_for_workload(
-        &self,
-        name: &str,
-        load_scale: f64,
-    ) -> Result<Vec<Expectation>, KeyError> {
-        let measures_mesh = self
-            .conditions()
-            .any(|(_, metric, _)| matches!(metric, Metric::Mesh(_)));
+    fn parse_for_workload(&self, name: &str, load_scale: f64) -> KeyResult<Vec<Expectation>> {
+        let measures_mesh = self.conditions().any(|(metric, _)| metric.is_of_mesh());
         if measures_mesh || self.invariants.is_some() || !self.by_workload.is_empty() {
             return Err(KeyError::here(
                 "only requests and tasks are measured per workload; move the other keys to [expect]",
@@ -192,16 +187,14 @@ impl ExpectKeys {
         Ok(expectations)
     }
 
-    fn parse_conditions(&self, load_scale: f64) -> Result<Vec<Expectation>, KeyError> {
+    fn parse_conditions(&self, load_scale: f64) -> KeyResult<Vec<Expectation>> {
         self.conditions()
-            .map(|(key, metric, value)| {
-                Expectation::parse(key, metric, &text_of(value), load_scale)
-            })
+            .map(|(metric, value)| Expectation::parse(metric, &text_of(value), load_scale))
             .collect()
     }
 
-    /// Returns the key, metric and unparsed condition for each expectation that the file sets.
-    fn conditions(&self) -> impl Iterator<Item = (&'static str, Metric, &Value)> {
+    /// Returns the metric and the unparsed condition for each expectation that the file sets.
+    fn conditions(&self) -> impl Iterator<Item = (Metric, &Value)> {
         use MeshMetric::{Converge, Losses, PropagationP50, PropagationP99, Ready, Traffic};
 
         let values = [
@@ -237,7 +230,7 @@ impl ExpectKeys {
 
         values
             .into_iter()
-            .filter_map(|(metric, value)| Some((metric.into(), metric, value.as_ref()?)))
+            .filter_map(|(metric, value)| Some((metric, value.as_ref()?)))
     }
 }
 
@@ -318,6 +311,10 @@ pub enum MeshMetric {
 }
 
 impl Metric {
+    const fn is_of_mesh(self) -> bool {
+        matches!(self, Self::Mesh(_))
+    }
+
     /// Returns the units that the metric accepts, and an example condition for error messages.
     const fn units(self) -> (&'static [Unit], &'static str) {
         match self {
@@ -410,18 +407,12 @@ pub struct Expectation {
 impl Expectation {
     /// Parses a condition such as `>= 75%`. A bound on a rate is multiplied by `load_scale`, so that it still holds
     /// when `--quick` reduces the load.
-    fn parse(
-        key: &str,
-        metric: Metric,
-        condition: &str,
-        load_scale: f64,
-    ) -> Result<Self, KeyError> {
+    fn parse(metric: Metric, condition: &str, load_scale: f64) -> KeyResult<Self> {
+        let key: &str = metric.into();
         let (units, example) = metric.units();
         let missing = |missing_part| {
-            KeyError::new(
-                key,
-                format!("{condition:?} needs {missing_part}, as in {example}"),
-            )
+            let problem = format!("{condition:?} needs {missing_part}, as in {example}");
+            KeyError::new(key, problem)
         };
 
         let (operator, accepted_orderings) = OPERATORS
@@ -546,10 +537,8 @@ pub fn describe_verdicts(expectations: &[Expectation], verdicts: &[Verdict]) -> 
         } else {
             "The other"
         };
-        sentences.push(format!(
-            "{quantifier} expectations are met: {}.",
-            met.join(", ")
-        ));
+        let met = met.join(", ");
+        sentences.push(format!("{quantifier} expectations are met: {met}."));
     }
     sentences
 }
@@ -580,7 +569,7 @@ mod tests {
 
             let table = serde_json::json!({ &key: "== 0" });
             let keys: ExpectKeys = deserialize(table).expect("a valid table");
-            let names: Vec<_> = keys.conditions().map(|(name, ..)| name).collect();
+            let names: Vec<&str> = keys.conditions().map(|(metric, _)| metric.into()).collect();
             assert_eq!(names, [key.as_str()]);
         }
     }

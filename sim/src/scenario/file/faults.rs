@@ -9,7 +9,7 @@ use std::ops::Range;
 use serde_json::Value;
 
 use super::START_MS;
-use super::error::{KeyError, Under, in_range};
+use super::error::{KeyError, KeyResult, Under, in_range};
 use super::keys::FaultKeys;
 use super::network::PathKeys;
 use super::outages::{Outage, Outages};
@@ -77,7 +77,7 @@ impl Timeline {
         tables: &[FaultKeys],
         fleet: FleetSize<'_>,
         first_start_ms: u64,
-    ) -> Result<Self, KeyError> {
+    ) -> KeyResult<Self> {
         let fleet = FleetSize {
             numbered_workers: &numbered_workers(tables, fleet),
             ..fleet
@@ -141,11 +141,7 @@ struct ScheduledFault {
 
 impl ScheduledFault {
     /// Validates a table. The fault starts at `default_start_ms` unless the table sets `at`.
-    fn new(
-        keys: &FaultKeys,
-        fleet: FleetSize<'_>,
-        default_start_ms: u64,
-    ) -> Result<Self, KeyError> {
+    fn new(keys: &FaultKeys, fleet: FleetSize<'_>, default_start_ms: u64) -> KeyResult<Self> {
         let (kind, key, value) = find_kind(keys)?;
         check_options(keys, key)?;
         let targets = parse_targets(kind, value, fleet).under(key)?;
@@ -200,7 +196,7 @@ impl ScheduledFault {
     }
 
     /// Rejects the fault if it would undo an earlier one, or the other way around.
-    fn check_conflicts(&self, earlier: &[Self]) -> Result<(), KeyError> {
+    fn check_conflicts(&self, earlier: &[Self]) -> KeyResult<()> {
         for other in earlier {
             if self.is_undone_by(other) || other.is_undone_by(self) {
                 return Err(KeyError::here(format!(
@@ -395,7 +391,7 @@ fn numbered_workers(tables: &[FaultKeys], fleet: FleetSize<'_>) -> Vec<usize> {
 }
 
 /// Finds the one key that gives a fault's kind. Returns the kind, the key and its value.
-fn find_kind(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), KeyError> {
+fn find_kind(keys: &FaultKeys) -> KeyResult<(Kind, &'static str, &Value)> {
     let kinds = [
         (Kind::Partition, "partition", &keys.partition),
         (Kind::Cut, "cut", &keys.cut),
@@ -416,9 +412,8 @@ fn find_kind(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), KeyError>
 
     let Some((kind, key, value)) = present.next() else {
         let valid = kinds.map(|(_, key, _)| key).join(", ");
-        return Err(KeyError::here(format!(
-            "a fault needs one of the keys {valid}"
-        )));
+        let problem = format!("a fault needs one of the keys {valid}");
+        return Err(KeyError::here(problem));
     };
     if let Some((_, second_key, _)) = present.next() {
         let problem = format!("this fault already has `{key}`; start another [[fault]]");
@@ -428,7 +423,7 @@ fn find_kind(keys: &FaultKeys) -> Result<(Kind, &'static str, &Value), KeyError>
 }
 
 /// Rejects options that do not apply to the fault's kind, and a zero duration.
-fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), KeyError> {
+fn check_options(keys: &FaultKeys, kind: &str) -> KeyResult<()> {
     let options: [(_, _, &[&str]); 10] = [
         ("to", keys.to.is_some(), &["partition", "cut", "degrade"]),
         ("delay", keys.delay.is_some(), &["degrade"]),
@@ -460,15 +455,12 @@ fn check_options(keys: &FaultKeys, kind: &str) -> Result<(), KeyError> {
 }
 
 /// Parses a fault's targets, and checks that they suit its kind. A surge has no targets.
-fn parse_targets(kind: Kind, value: &Value, fleet: FleetSize<'_>) -> Result<Targets, KeyError> {
+fn parse_targets(kind: Kind, value: &Value, fleet: FleetSize<'_>) -> KeyResult<Targets> {
     if kind == Kind::Surge {
-        return Ok(Targets {
-            role: Role::Worker,
-            numbers: BTreeSet::new(),
-        });
+        return Ok(Targets::new(Role::Worker, []));
     }
 
-    let targets = Targets::parse(value, fleet).map_err(KeyError::here)?;
+    let targets = Targets::parse(value, fleet)?;
     let problem = match (kind, targets.role) {
         (Kind::Partition | Kind::Cut | Kind::Degrade | Kind::Pause | Kind::Clock, Role::Worker) => {
             "this fault is for gateways; for workers, use `kill`, `restart` or `slow`"
@@ -497,7 +489,7 @@ fn affected_links(
     targets: &Targets,
     peers: Option<&Targets>,
     fleet: FleetSize<'_>,
-) -> Result<Vec<Cut>, KeyError> {
+) -> KeyResult<Vec<Cut>> {
     if !matches!(kind, Kind::Partition | Kind::Cut | Kind::Degrade) {
         return Ok(Vec::new());
     }
@@ -513,9 +505,8 @@ fn affected_links(
         ));
     }
     if targets.numbers.len() == 1 && peers == Some(targets) {
-        return Err(KeyError::here(
-            "a gateway has no link to itself; name another one in `to`",
-        ));
+        let problem = "a gateway has no link to itself; name another one in `to`";
+        return Err(KeyError::here(problem));
     }
 
     // Timelines show a split as one fault, however its gateways are numbered.

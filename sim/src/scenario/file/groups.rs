@@ -10,7 +10,7 @@ use covey_engine::{Group, StepCosts};
 
 use super::engine_profile::EngineProfile;
 use super::engines::{self, EngineTable};
-use super::error::{KeyError, Under, in_range};
+use super::error::{KeyError, KeyResult, Under, in_range};
 use super::keys::{EngineKeys, GroupKeys, Keys};
 use super::network::check_known_zone;
 use super::quantity::Time;
@@ -34,7 +34,7 @@ pub(super) struct GroupSize<'a> {
 }
 
 /// Determines each group's size. Groups without a `workers` key split the rest of the fleet evenly.
-pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
+pub(super) fn group_sizes(keys: &Keys) -> KeyResult<Vec<GroupSize<'_>>> {
     if let Some(workers) = keys.workers {
         in_range("workers", workers, 1, WORKERS_MAX)?;
     }
@@ -90,7 +90,7 @@ pub(super) fn group_sizes(keys: &Keys) -> Result<Vec<GroupSize<'_>>, KeyError> {
 }
 
 /// Determines the engines' block size. All worker groups and all compared methods get the same one.
-pub(super) fn block_tokens(keys: &Keys, workloads: &[Traffic]) -> Result<u32, KeyError> {
+pub(super) fn block_tokens(keys: &Keys, workloads: &[Traffic]) -> KeyResult<u32> {
     for (index, group) in keys.group.iter().enumerate() {
         if group.engine.contains_key("block_tokens") {
             let key = format!("group[{index}].engine.block_tokens");
@@ -101,12 +101,7 @@ pub(super) fn block_tokens(keys: &Keys, workloads: &[Traffic]) -> Result<u32, Ke
 
     let stated = engines::stated_block_tokens(&keys.engine).under("engine")?;
     if let Some(tokens) = stated {
-        return in_range(
-            "engine.block_tokens",
-            tokens,
-            BLOCK_TOKENS_MIN,
-            BLOCK_UNITS_MAX,
-        );
+        return in_range("block_tokens", tokens, BLOCK_TOKENS_MIN, BLOCK_UNITS_MAX).under("engine");
     }
 
     // Gateways split text into blocks of their own size. The engines' block size then affects neither mesh traffic nor
@@ -128,7 +123,7 @@ pub(super) fn build_groups(
     sizes: &[GroupSize<'_>],
     block_tokens: u32,
     folder: &Path,
-) -> Result<(Vec<WorkerGroup>, Vec<EngineProfile>), KeyError> {
+) -> KeyResult<(Vec<WorkerGroup>, Vec<EngineProfile>)> {
     let fleet_size: usize = sizes.iter().map(|size| size.workers).sum();
     let with_engine = |top_level: &EngineTable, overrides: &EngineTable| {
         let (engine, profile) = engines::resolve(top_level, overrides, folder).under("engine")?;
@@ -144,11 +139,8 @@ pub(super) fn build_groups(
 
     // Validate the top-level engine first, so that its errors are not blamed on a group. Its deployment may be
     // incomplete if every group adds to it.
-    if keys
-        .group
-        .iter()
-        .all(|group| engines::names_deployment(&group.engine))
-    {
+    let names_deployment = |group: &GroupKeys| engines::names_deployment(&group.engine);
+    if keys.group.iter().all(names_deployment) {
         engines::check_keys(&keys.engine).under("engine")?;
     } else {
         with_engine(&keys.engine, &no_overrides)?;
@@ -160,9 +152,7 @@ pub(super) fn build_groups(
         let table = format!("group[{index}]");
         ModelName::new(size.model).map_err(|error| KeyError::new("model", error).under(&table))?;
         if let Some(zone) = size.zone {
-            check_known_zone(zone, &keys.zone)
-                .under("zone")
-                .under(&table)?;
+            check_known_zone(zone, &keys.zone).under(&format!("{table}.zone"))?;
         }
         let (fleet, profile) = with_engine(&keys.engine, &group.engine).under(&table)?;
 
@@ -183,10 +173,9 @@ pub(super) fn build_groups(
 
 /// Checks that prefill workers have decode workers to hand over to, and turns disaggregation off for models without
 /// prefill workers. The latter lets a sweep over the prefill worker count start at 0.
-fn resolve_roles(groups: &mut [WorkerGroup]) -> Result<(), KeyError> {
+fn resolve_roles(groups: &mut [WorkerGroup]) -> KeyResult<()> {
     for (index, group) in groups.iter().enumerate() {
-        let is_prefill = group.role == WorkerRole::Prefill && group.workers > 0;
-        if is_prefill && !groups.iter().any(|other| decodes_for(other, group)) {
+        if prefills(group) && !groups.iter().any(|other| decodes_for(other, group)) {
             let place = if group.zone.is_some() {
                 " and zone"
             } else {
@@ -200,7 +189,9 @@ fn resolve_roles(groups: &mut [WorkerGroup]) -> Result<(), KeyError> {
     }
 
     for index in 0..groups.len() {
-        if !has_workers(groups, &groups[index].model, WorkerRole::Prefill) {
+        let model = &groups[index].model;
+        let mut pool = groups.iter().filter(|group| group.model == *model);
+        if !pool.any(prefills) {
             groups[index].role = WorkerRole::Both;
         }
     }
@@ -213,25 +204,19 @@ fn decodes_for(group: &WorkerGroup, prefill: &WorkerGroup) -> bool {
     group.role == WorkerRole::Decode && group.workers > 0 && group.model == prefill.model && is_near
 }
 
-fn has_workers(groups: &[WorkerGroup], model: &str, role: WorkerRole) -> bool {
-    groups
-        .iter()
-        .any(|group| group.model == model && group.role == role && group.workers > 0)
+fn prefills(group: &WorkerGroup) -> bool {
+    group.role == WorkerRole::Prefill && group.workers > 0
 }
 
 /// Returns a group's validated name, which defaults to `group-N`. Commas are reserved for separating fault targets.
-fn group_name(keys: &GroupKeys, earlier: &[WorkerGroup]) -> Result<String, KeyError> {
-    let name = keys
-        .name
-        .clone()
-        .unwrap_or_else(|| format!("group-{}", earlier.len()));
+fn group_name(keys: &GroupKeys, earlier: &[WorkerGroup]) -> KeyResult<String> {
+    let default_name = format!("group-{}", earlier.len());
+    let name = keys.name.clone().unwrap_or(default_name);
 
     let is_taken = earlier.iter().any(|group| group.name == name);
     if name.is_empty() || name.contains(',') || is_taken {
-        return Err(KeyError::new(
-            "name",
-            "the name must be unique and must not contain commas",
-        ));
+        let problem = "the name must be unique and must not contain commas";
+        return Err(KeyError::new("name", problem));
     }
     Ok(name)
 }
@@ -241,7 +226,7 @@ fn uniform_fleet(
     keys: &EngineKeys,
     fleet_size: usize,
     block_tokens: u32,
-) -> Result<WorkerGroup, KeyError> {
+) -> KeyResult<WorkerGroup> {
     // `keys.groups` lists the model's attention groups, which are unrelated to worker groups.
     if !keys.groups.contains(&Group::Full) || keys.groups.len() > LANES_MAX {
         let problem =
@@ -249,12 +234,8 @@ fn uniform_fleet(
         return Err(KeyError::new("groups", problem));
     }
 
-    let store_tokens = in_range(
-        "external_store_tokens",
-        keys.external_store_tokens,
-        0,
-        1 << 34,
-    )?;
+    let tier_tokens = |key, tokens| in_range(key, tokens, 0, 1 << 34);
+    let store_tokens = tier_tokens("external_store_tokens", keys.external_store_tokens)?;
     let engine = EnginePlan {
         prefill_tokens_per_s: in_range(
             "prefill_tokens_per_s",
@@ -267,8 +248,6 @@ fn uniform_fleet(
         decode_step_us: engine_time_us("decode_step", keys.decode_step)?,
         decode_read_tokens_per_s: keys.decode_read_tokens_per_s,
         costs: step_costs(keys)?,
-        omits_start_time: false,
-        description: None,
         running_max: in_range("slots", keys.slots, 1, 1 << 20)?,
         waiting_max: in_range("queue", keys.queue, 1, 1 << 30)?,
         host_tokens_per_s: keys
@@ -283,7 +262,7 @@ fn uniform_fleet(
         )?,
         cache: CachePlan {
             groups: keys.groups.clone(),
-            host_blocks: in_range("host_tokens", keys.host_tokens, 0, 1 << 34)?
+            host_blocks: tier_tokens("host_tokens", keys.host_tokens)?
                 .div_ceil(block_tokens.into()),
             has_self_describing_events: false,
         },
@@ -297,6 +276,7 @@ fn uniform_fleet(
             .map(|tokens| in_range("reported_cache_tokens", tokens, 1_024, 1 << 32))
             .transpose()?,
         omits_cached_tokens: keys.omit_cached_tokens,
+        ..EnginePlan::default()
     };
 
     let cache_tokens = cache_tokens(keys, fleet_size, block_tokens)?;
@@ -304,7 +284,7 @@ fn uniform_fleet(
 }
 
 /// Validates an engine's cache size.
-fn cache_tokens(keys: &EngineKeys, fleet_size: usize, block_tokens: u32) -> Result<u64, KeyError> {
+fn cache_tokens(keys: &EngineKeys, fleet_size: usize, block_tokens: u32) -> KeyResult<u64> {
     let cache_tokens_max = (FLEET_CACHE_TOKENS_MAX / fleet_size as u64).min(1 << 32);
     if keys.model.is_some() && keys.cache_tokens > cache_tokens_max {
         let problem = format!(
@@ -332,7 +312,7 @@ fn cache_tokens(keys: &EngineKeys, fleet_size: usize, block_tokens: u32) -> Resu
 }
 
 /// Validates an engine's overheads and batch-dependent costs.
-fn step_costs(keys: &EngineKeys) -> Result<StepCosts, KeyError> {
+fn step_costs(keys: &EngineKeys) -> KeyResult<StepCosts> {
     let active_experts_ppm = (keys.active_experts.0 * 1e6).round() as u32;
     if keys.expert_read.us > 0 && active_experts_ppm == 0 {
         let problem =
@@ -349,7 +329,7 @@ fn step_costs(keys: &EngineKeys) -> Result<StepCosts, KeyError> {
     })
 }
 
-fn engine_time_us(key: &str, time: Time) -> Result<u64, KeyError> {
+fn engine_time_us(key: &str, time: Time) -> KeyResult<u64> {
     if time.ms() > 60_000 {
         return Err(KeyError::new(key, "must be at most \"60s\""));
     }

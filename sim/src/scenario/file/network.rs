@@ -4,7 +4,7 @@
 
 use covey_crdt::id::ZoneName;
 
-use super::error::{KeyError, Under, in_range, suggest};
+use super::error::{KeyError, KeyResult, Under, in_range, suggest};
 use super::keys::{Keys, LinkKeys, NetworkKeys, ZoneKeys};
 use super::quantity::{Bandwidth, Fraction, Time};
 use crate::scenario::{Cut, MILLION, NetworkPlan, PathOverride, Span, WorkerGroup, Zone};
@@ -21,18 +21,17 @@ pub(super) struct PathKeys {
 }
 
 impl PathKeys {
-    pub(super) fn check(self) -> Result<Self, KeyError> {
+    pub(super) fn check(self) -> KeyResult<()> {
         if self == Self::default() {
-            return Err(KeyError::here(
-                "set at least one of `delay`, `jitter`, `loss` and `bandwidth`",
-            ));
+            let problem = "set at least one of `delay`, `jitter`, `loss` and `bandwidth`";
+            return Err(KeyError::here(problem));
         }
         for (key, time) in [("delay", self.delay), ("jitter", self.jitter)] {
             if time.is_some_and(|time| time.ms() > DELAY_MS_MAX) {
                 return Err(KeyError::new(key, "must be at most \"60s\""));
             }
         }
-        Ok(self)
+        Ok(())
     }
 
     pub(super) fn apply_to(self, links: Cut) -> PathOverride {
@@ -52,27 +51,19 @@ fn to_ppm(fraction: Fraction) -> u64 {
 
 /// Returns the number of gateways in all zones, if there are zones and each states its size.
 pub(super) fn gateways_in_zones(keys: &Keys) -> Option<usize> {
-    let total: Option<usize> = keys
-        .zone
-        .iter()
-        .map(|zone| zone.gateways.map(usize::from))
-        .sum();
+    let total: Option<usize> = keys.zone.iter().map(stated_size).sum();
     total.filter(|total| *total > 0)
 }
 
+fn stated_size(zone: &ZoneKeys) -> Option<usize> {
+    zone.gateways.map(usize::from)
+}
+
 /// Places the gateways in their zones. Zones without a size share the remaining gateways equally.
-pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, KeyError> {
-    let placed: usize = keys
-        .zone
-        .iter()
-        .filter_map(|zone| zone.gateways)
-        .map(usize::from)
-        .sum();
-    let mut unsized_zones = keys
-        .zone
-        .iter()
-        .filter(|zone| zone.gateways.is_none())
-        .count();
+pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> KeyResult<Vec<Zone>> {
+    let stated_sizes: Vec<usize> = keys.zone.iter().filter_map(stated_size).collect();
+    let placed: usize = stated_sizes.iter().sum();
+    let mut unsized_zones = keys.zone.len() - stated_sizes.len();
     let needed = placed + unsized_zones;
     let has_surplus = placed > 0 && unsized_zones == 0 && keys.gateways > placed;
     if keys.gateways < needed || has_surplus {
@@ -91,8 +82,8 @@ pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, Ke
         check_name(&zone.name, &zones, groups).under(&table)?;
         check_lists(zone, &keys.zone).under(&table)?;
 
-        let size = if let Some(size) = zone.gateways {
-            in_range("gateways", size.into(), 1, keys.gateways).under(&table)?
+        let size = if let Some(size) = stated_size(zone) {
+            in_range("gateways", size, 1, keys.gateways).under(&table)?
         } else {
             let share = unplaced.div_ceil(unsized_zones);
             unplaced -= share;
@@ -110,7 +101,7 @@ pub(super) fn zones(keys: &Keys, groups: &[WorkerGroup]) -> Result<Vec<Zone>, Ke
 }
 
 /// Checks the zones that a zone's gateways list.
-fn check_lists(zone: &ZoneKeys, zones: &[ZoneKeys]) -> Result<(), KeyError> {
+fn check_lists(zone: &ZoneKeys, zones: &[ZoneKeys]) -> KeyResult<()> {
     let Some(names) = &zone.lists else {
         return Ok(());
     };
@@ -129,7 +120,7 @@ fn check_lists(zone: &ZoneKeys, zones: &[ZoneKeys]) -> Result<(), KeyError> {
 }
 
 /// Checks that a group, a workload or a list refers to an existing zone.
-pub(super) fn check_known_zone(name: &str, zones: &[ZoneKeys]) -> Result<(), KeyError> {
+pub(super) fn check_known_zone(name: &str, zones: &[ZoneKeys]) -> KeyResult<()> {
     let names: Vec<_> = zones.iter().map(|zone| zone.name.as_str()).collect();
     if names.contains(&name) {
         // The gateways are told this name, so it must also be valid in their settings.
@@ -145,30 +136,25 @@ pub(super) fn check_known_zone(name: &str, zones: &[ZoneKeys]) -> Result<(), Key
 }
 
 /// Checks that faults can refer to a zone by this name.
-fn check_name(name: &str, zones: &[Zone], groups: &[WorkerGroup]) -> Result<(), KeyError> {
-    let is_word = !name.is_empty()
-        && name
-            .chars()
-            .all(|c| c.is_alphanumeric() || "-_".contains(c));
+fn check_name(name: &str, zones: &[Zone], groups: &[WorkerGroup]) -> KeyResult<()> {
+    let is_valid_char = |c: char| c.is_alphanumeric() || "-_".contains(c);
+    let is_word = !name.is_empty() && name.chars().all(is_valid_char);
     let number = name.strip_prefix("gw-").or(name.strip_prefix('w'));
     if !is_word || number.is_some_and(|number| number.parse::<usize>().is_ok()) {
-        return Err(KeyError::new(
-            "name",
-            "use letters, digits and dashes, as in \"eu-west\", and no gateway's or worker's name",
-        ));
+        let problem =
+            "use letters, digits and dashes, as in \"eu-west\", and no gateway's or worker's name";
+        return Err(KeyError::new("name", problem));
     }
 
     if zones.iter().any(|zone| zone.name == name) || groups.iter().any(|group| group.name == name) {
-        return Err(KeyError::new(
-            "name",
-            format!("another zone or group is named `{name}`; choose another name"),
-        ));
+        let problem = format!("another zone or group is named `{name}`; choose another name");
+        return Err(KeyError::new("name", problem));
     }
     Ok(())
 }
 
 /// Builds the network from the `[network]` table. Errors name keys within that table.
-pub(super) fn plan(keys: &NetworkKeys, zones: &[Zone]) -> Result<NetworkPlan, KeyError> {
+pub(super) fn plan(keys: &NetworkKeys, zones: &[Zone]) -> KeyResult<NetworkPlan> {
     let times = PathKeys {
         delay: Some(keys.delay),
         jitter: Some(keys.jitter),
@@ -197,51 +183,38 @@ pub(super) fn plan(keys: &NetworkKeys, zones: &[Zone]) -> Result<NetworkPlan, Ke
 }
 
 /// Returns one override for each pair of zones that a `[[network.link]]` table describes.
-fn link_overrides(link: &LinkKeys, zones: &[Zone]) -> Result<Vec<PathOverride>, KeyError> {
+fn link_overrides(link: &LinkKeys, zones: &[Zone]) -> KeyResult<Vec<PathOverride>> {
     if zones.is_empty() {
-        return Err(KeyError::here(
-            "there are no zones; add a [[zone]] table with a `name` for each",
-        ));
+        let problem = "there are no zones; add a [[zone]] table with a `name` for each";
+        return Err(KeyError::here(problem));
     }
     let path = PathKeys {
         delay: link.delay,
         jitter: link.jitter,
         loss: link.loss,
         bandwidth: link.bandwidth,
-    }
-    .check()?;
-    let connect = |one: &Zone, other: &Zone| {
-        path.apply_to(Cut::Between {
-            one: one.gateways,
-            other: other.gateways,
-        })
     };
+    path.check()?;
 
-    match link.between.as_deref() {
-        Some([one, other]) => Ok(vec![connect(
-            find_zone(one, zones)?,
-            find_zone(other, zones)?,
-        )]),
-        Some(_) => Err(KeyError::new(
-            "between",
-            "list exactly two zones, or remove this key to describe all pairs",
-        )),
-        None => {
-            let mut overrides = Vec::new();
-            for (index, other) in zones.iter().enumerate() {
-                overrides.extend(zones[..index].iter().map(|one| connect(one, other)));
-            }
-            Ok(overrides)
+    let spans = match link.between.as_deref() {
+        Some([one, other]) => vec![gateways_of(one, zones)?, gateways_of(other, zones)?],
+        Some(_) => {
+            let problem = "list exactly two zones, or remove this key to describe all pairs";
+            return Err(KeyError::new("between", problem));
         }
-    }
+        None => zones.iter().map(|zone| zone.gateways).collect(),
+    };
+    let pairs = Cut::between_pairs(&spans).into_iter();
+    Ok(pairs.map(|links| path.apply_to(links)).collect())
 }
 
-fn find_zone<'a>(name: &str, zones: &'a [Zone]) -> Result<&'a Zone, KeyError> {
-    zones.iter().find(|zone| zone.name == name).ok_or_else(|| {
-        let names: Vec<_> = zones.iter().map(|zone| zone.name.as_str()).collect();
-        KeyError::new(
-            "between",
-            format!("`{name}` is not a zone; {}", suggest(name, &names)),
-        )
-    })
+/// Returns the gateways of a zone that the `between` key names.
+fn gateways_of(name: &str, zones: &[Zone]) -> KeyResult<Span> {
+    if let Some(zone) = zones.iter().find(|zone| zone.name == name) {
+        return Ok(zone.gateways);
+    }
+
+    let names: Vec<_> = zones.iter().map(|zone| zone.name.as_str()).collect();
+    let problem = format!("`{name}` is not a zone; {}", suggest(name, &names));
+    Err(KeyError::new("between", problem))
 }

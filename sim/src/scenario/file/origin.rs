@@ -46,7 +46,7 @@ impl Origin {
                 .apply(&mut document)
                 .map_err(|error| FileError::Setting {
                     setting: setting.to_string(),
-                    problem: error.to_string(),
+                    problem: error.problem,
                 })?;
             origin.overrides.push(Override {
                 key,

@@ -70,11 +70,7 @@ fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
 
 /// Returns the events that stop a gateway and restart it.
 fn gateway_events(node: usize, outage: &Outage) -> [Event; 2] {
-    let stop = if outage.is_graceful {
-        Fault::Leave { node }
-    } else {
-        Fault::Crash { node }
-    };
+    let stop = Fault::stop(node, outage.is_graceful);
     let Range { start, end } = outage.during_ms;
     [(start, stop), (end, Fault::Restart { node })].map(|(at_ms, fault)| Event { at_ms, fault })
 }

@@ -53,7 +53,7 @@ struct Filler<'a> {
     /// What the recording has supplied.
     recorded: Vec<String>,
     /// What neither the recording nor the scenario says.
-    assumed: Vec<String>,
+    assumed: Vec<&'static str>,
 }
 
 impl Filler<'_> {
@@ -82,7 +82,7 @@ impl Filler<'_> {
         if recorded_total == 0 {
             let workers =
                 "the default workers, because none had responded when the recording started";
-            return self.assumed.push(workers.to_owned());
+            return self.assumed.push(workers);
         }
         if total.is_none() {
             let noun = plural(recorded_total, "worker", "workers");
@@ -138,10 +138,8 @@ impl Filler<'_> {
             keys.insert("cache_tokens".to_owned(), json!(tokens.max(1_024)));
             self.recorded.push(format!("caches of {tokens} tokens"));
         } else {
-            self.assumed.push(
-                "the default `engine.cache_tokens` for workers that report no cache size"
-                    .to_owned(),
-            );
+            let caches = "the default `engine.cache_tokens` for workers that report no cache size";
+            self.assumed.push(caches);
         }
         keys
     }
@@ -158,7 +156,7 @@ impl Filler<'_> {
         }
         let Some(speeds) = self.fleet.speeds else {
             let speeds = "the default engine's speed, because too few requests show the real one";
-            return self.assumed.push(speeds.to_owned());
+            return self.assumed.push(speeds);
         };
 
         let prefill_rate = speeds.prefill_tokens_per_s.clamp(1.0, 1e9) as u32;
@@ -184,8 +182,7 @@ impl Filler<'_> {
         }
         self.assumed.push(
             "every worker is as fast as the fastest tenth of the requests show, however large its batch. Real GPUs \
-             slow down, so name your engine with `engine.preset` or `engine.model` before you size a fleet"
-                .to_owned(),
+             slow down, so name your engine with `engine.preset` or `engine.model` before you size a fleet",
         );
     }
 

@@ -10,7 +10,7 @@
 use std::ops::Range;
 
 use super::START_MS;
-use super::error::KeyError;
+use super::error::{KeyError, KeyResult};
 use super::faults::{FAULT_RECOVERY_MS, Timeline};
 use super::keys::Keys;
 use super::quantity::Time;
@@ -57,7 +57,7 @@ impl Schedule {
         workloads: &[Traffic],
         fleet: FleetSize<'_>,
         is_quick: bool,
-    ) -> Result<Self, KeyError> {
+    ) -> KeyResult<Self> {
         let is_any_finite = workloads.iter().any(Traffic::is_finite);
         let has_automatic_warmup = keys.warmup.is_none() && !is_any_finite && !keys.protocol_test;
         let start_ms = START_MS + keys.warmup.map_or(0, Time::ms);
@@ -105,11 +105,8 @@ impl Schedule {
             event.at_ms -= START_MS;
         }
 
-        let faults_ms = self
-            .timeline
-            .windows
-            .iter_mut()
-            .map(|fault| &mut fault.during_ms);
+        let faults = self.timeline.windows.iter_mut();
+        let faults_ms = faults.map(|fault| &mut fault.during_ms);
         for window_ms in faults_ms.chain([&mut self.measured_ms]) {
             *window_ms = window_ms.start - START_MS..window_ms.end - START_MS;
         }
@@ -172,7 +169,7 @@ impl Schedule {
     }
 
     /// Rejects a run that is too long, ends during its warm-up, or has too many sessions.
-    fn check_duration(&self, keys: &Keys, workloads: &[Traffic]) -> Result<(), KeyError> {
+    fn check_duration(&self, keys: &Keys, workloads: &[Traffic]) -> KeyResult<()> {
         let reject = |problem| Err(KeyError::new("duration", problem));
 
         let days = (self.measured_ms.end - START_MS).div_ceil(24 * 3_600_000);
@@ -210,7 +207,7 @@ impl Schedule {
     }
 
     /// Checks that every fault lies within the measurement window, and starts while there is still traffic.
-    fn check_faults(&self, workloads: &[Traffic]) -> Result<(), KeyError> {
+    fn check_faults(&self, workloads: &[Traffic]) -> KeyResult<()> {
         let warmup_s = to_file_seconds(self.measured_ms.start);
         let duration_s = to_file_seconds(self.measured_ms.end);
         let trace_end_s = match longest_trace_ms(workloads) {

@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::error::child_path;
+use super::error::{KeyError, KeyResult};
 use super::quantity::text_of;
 
 /// Keys whose value is a list. For any other key, a list of values is a sweep.
@@ -22,27 +22,10 @@ pub struct Setting {
     pub value: Value,
 }
 
-/// Why a `--set` option was rejected. The user must correct the option.
+/// A `--set` option lacks its key or its value. The user must correct the option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SettingError {
-    /// The key or the value is missing.
-    #[error("expected KEY=VALUE, such as workers=8, or workers=4,8,16 for a sweep")]
-    Syntax,
-    /// The key continues past this path, which holds a plain value.
-    #[error("`{0}` is not a table; set its whole value")]
-    NotATable(String),
-    /// The key selects a table from an empty list.
-    #[error("the file has no such table; add the table to the file first")]
-    EmptyList,
-    /// The key selects a table that is not in its list.
-    #[error("`{path}` does not start with a table's name or index: {}", names.join(", "))]
-    UnknownTable {
-        /// The part of the key that follows the list's name.
-        path: String,
-        /// The tables in the list.
-        names: Vec<String>,
-    },
-}
+#[error("expected KEY=VALUE, such as workers=8, or workers=4,8,16 for a sweep")]
+pub struct SettingError;
 
 impl Setting {
     /// Parses `KEY=VALUE` or `KEY=VALUE,VALUE,…`, and returns one setting per value. Quotes around strings are
@@ -51,7 +34,7 @@ impl Setting {
     /// # Errors
     /// Fails if the key or the value is missing.
     pub fn parse_all(text: &str) -> Result<Vec<Self>, SettingError> {
-        let (key, values) = text.split_once('=').ok_or(SettingError::Syntax)?;
+        let (key, values) = text.split_once('=').ok_or(SettingError)?;
         let key = key.trim();
         let mut values = parse_values(values.trim());
 
@@ -61,7 +44,7 @@ impl Setting {
             values = vec![values.into()];
         }
         if !key.starts_with(char::is_alphabetic) || values.is_empty() {
-            return Err(SettingError::Syntax);
+            return Err(SettingError);
         }
 
         let settings = values.into_iter().map(|value| Self {
@@ -80,7 +63,7 @@ impl Setting {
     /// Sets the key in a parsed file, creating missing tables on the way.
     ///
     /// Returns the key's canonical path, such as `group[1].workers`, which is the form that validation errors use.
-    pub(super) fn apply(&self, document: &mut Value) -> Result<String, SettingError> {
+    pub(super) fn apply(&self, document: &mut Value) -> KeyResult<String> {
         let dotted_key = self.key.replace('[', ".").replace(']', "");
         let mut remaining = dotted_key.as_str();
         let mut path = String::new();
@@ -90,7 +73,10 @@ impl Setting {
             match current {
                 Value::Object(table) => {
                     let (segment, rest) = remaining.split_once('.').unwrap_or((remaining, ""));
-                    path = child_path(&path, segment);
+                    if !path.is_empty() {
+                        path.push('.');
+                    }
+                    path += segment;
                     current = table.entry(segment).or_insert_with(|| empty_value(segment));
 
                     // A single `[workload]` can also be addressed by name, as if it were in a list.
@@ -105,7 +91,8 @@ impl Setting {
                     remaining = rest;
                 }
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-                    return Err(SettingError::NotATable(path));
+                    let problem = format!("`{path}` is not a table; set its whole value");
+                    return Err(KeyError::here(problem));
                 }
             }
         }
@@ -170,9 +157,10 @@ fn strip_name<'a>(path: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Finds the table whose name or index begins `path`. Returns the table's index and the rest of the path.
-fn select_table<'a>(list: &[Value], path: &'a str) -> Result<(usize, &'a str), SettingError> {
+fn select_table<'a>(list: &[Value], path: &'a str) -> KeyResult<(usize, &'a str)> {
     if list.is_empty() {
-        return Err(SettingError::EmptyList);
+        let problem = "the file has no such table; add the table to the file first";
+        return Err(KeyError::here(problem));
     }
 
     let mut names = Vec::new();
@@ -190,8 +178,9 @@ fn select_table<'a>(list: &[Value], path: &'a str) -> Result<(usize, &'a str), S
 
     // Names can contain dots, so several may match. The longest one wins.
     let best = matches.into_iter().min_by_key(|(_, rest)| rest.len());
-    best.ok_or_else(|| SettingError::UnknownTable {
-        path: path.to_owned(),
-        names,
+    best.ok_or_else(|| {
+        let names = names.join(", ");
+        let problem = format!("`{path}` does not start with a table's name or index: {names}");
+        KeyError::here(problem)
     })
 }

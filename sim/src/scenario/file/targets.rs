@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use serde_json::Value;
 
-use super::error::suggest;
+use super::error::{KeyError, KeyResult, suggest};
 use super::quantity::{items_of, text_of};
 use crate::scenario::{Process, Span, WorkerGroup, Zone};
 
@@ -59,35 +59,11 @@ impl FleetSize<'_> {
         configured_sizes.ne(self.group_sizes)
     }
 
-    /// Returns the number of a group's first worker in this run.
-    fn first_worker(self, group: usize) -> usize {
-        self.group_sizes[..group].iter().sum()
+    /// Returns the numbers of a group's workers in this run.
+    fn workers_in(self, group: usize) -> Range<usize> {
+        let first = self.group_sizes[..group].iter().sum();
+        first..first + self.group_sizes[group]
     }
-}
-
-/// Why a fault's targets are invalid.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum TargetError {
-    #[error("the list is empty")]
-    EmptyList,
-    #[error("gateways and workers need separate faults; use `at` to start them together")]
-    MixedRoles,
-    #[error("the group `{0}` has no workers; choose another group")]
-    EmptyGroup(String),
-    #[error(
-        "unknown name `{0}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""
-    )]
-    UnknownName(String),
-    #[error("`{name}` is not a gateway, worker, zone or group; {suggestion}")]
-    UnknownGroup { name: String, suggestion: String },
-    #[error("unknown name `{name}`; did you mean `{corrected}`?")]
-    WrongPrefix { name: String, corrected: String },
-    #[error("`{name}` is not a range within {valid}; did you mean `{nearest}`?")]
-    OutOfRange {
-        name: String,
-        valid: Targets,
-        nearest: Targets,
-    },
 }
 
 /// A set of gateways or a set of workers. Only a load surge has an empty set.
@@ -98,23 +74,27 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    fn new(role: Role, numbers: impl Iterator<Item = usize>) -> Self {
+    pub(super) fn new(role: Role, numbers: impl IntoIterator<Item = usize>) -> Self {
         Self {
             role,
-            numbers: numbers.collect(),
+            numbers: numbers.into_iter().collect(),
         }
     }
 
     /// Parses a string or a list of strings, each of which can hold several comma-separated names.
-    pub(super) fn parse(value: &Value, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+    pub(super) fn parse(value: &Value, fleet: FleetSize<'_>) -> KeyResult<Self> {
         let names = split_names(value);
-        let (first, others) = names.split_first().ok_or(TargetError::EmptyList)?;
+        let Some((first, others)) = names.split_first() else {
+            return Err(KeyError::here("the list is empty"));
+        };
 
         let mut targets = Self::resolve(first, fleet)?;
         for name in others {
             let more = Self::resolve(name, fleet)?;
             if more.role != targets.role {
-                return Err(TargetError::MixedRoles);
+                let problem =
+                    "gateways and workers need separate faults; use `at` to start them together";
+                return Err(KeyError::here(problem));
             }
             targets.numbers.extend(more.numbers);
         }
@@ -139,17 +119,14 @@ impl Targets {
         let mut numbers = BTreeSet::new();
         for (index, group) in fleet.groups.iter().enumerate() {
             if group.zone.as_ref().is_some_and(|zone| names.contains(zone)) {
-                numbers.extend(fleet.first_worker(index)..fleet.first_worker(index + 1));
+                numbers.extend(fleet.workers_in(index));
             }
         }
-        Self {
-            role: Role::Worker,
-            numbers,
-        }
+        Self::new(Role::Worker, numbers)
     }
 
     /// Resolves one zone, group, wildcard or range to the gateways or workers in this run.
-    fn resolve(name: &str, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+    fn resolve(name: &str, fleet: FleetSize<'_>) -> KeyResult<Self> {
         if let Some(zone) = fleet.zones.iter().find(|zone| zone.name == name) {
             return Ok(Self::new(Role::Gateway, zone.gateways.nodes()));
         }
@@ -159,23 +136,22 @@ impl Targets {
             .iter()
             .position(|group| !name.is_empty() && group.name == name);
         let workers = match group {
-            Some(index) => fleet.first_worker(index)..fleet.first_worker(index + 1),
+            Some(index) => fleet.workers_in(index),
             None if name == "w*" => 0..fleet.group_sizes.iter().sum(),
             None => return Ok(Self::parse_range(name, fleet)?.remap(fleet)),
         };
 
         if workers.is_empty() {
-            return Err(TargetError::EmptyGroup(name.to_owned()));
+            let problem = format!("the group `{name}` has no workers; choose another group");
+            return Err(KeyError::here(problem));
         }
         Ok(Self::new(Role::Worker, workers))
     }
 
     /// Returns the gateways that are not among these.
     pub(super) fn other_gateways(&self, fleet: FleetSize<'_>) -> Self {
-        Self::new(
-            Role::Gateway,
-            (0..fleet.gateways).filter(|node| !self.numbers.contains(node)),
-        )
+        let others = (0..fleet.gateways).filter(|node| !self.numbers.contains(node));
+        Self::new(Role::Gateway, others)
     }
 
     /// Returns the runs of consecutive numbers.
@@ -195,13 +171,11 @@ impl Targets {
     }
 
     /// Parses a name such as `w7`, `w0..9` or `gw-*`, and checks it against the configured fleet.
-    fn parse_range(name: &str, fleet: FleetSize<'_>) -> Result<Self, TargetError> {
+    fn parse_range(name: &str, fleet: FleetSize<'_>) -> KeyResult<Self> {
+        let workers = fleet.groups.iter().map(|group| group.workers).sum();
         let (role, count) = match name.chars().next() {
             Some('g') => (Role::Gateway, fleet.gateways),
-            Some('w') => (
-                Role::Worker,
-                fleet.groups.iter().map(|group| group.workers).sum(),
-            ),
+            Some('w') => (Role::Worker, workers),
             _ => return Err(unknown_name(name, fleet)),
         };
         let prefix = role.prefix();
@@ -213,18 +187,16 @@ impl Targets {
         let (from, to) =
             parse_bounds(range, prefix, last).ok_or_else(|| unknown_name(name, fleet))?;
         if name.strip_prefix(prefix) != Some(range) {
-            return Err(TargetError::WrongPrefix {
-                name: name.to_owned(),
-                corrected: format!("{prefix}{range}"),
-            });
+            let problem = format!("unknown name `{name}`; did you mean `{prefix}{range}`?");
+            return Err(KeyError::here(problem));
         }
 
         if from > to || to > last {
-            return Err(TargetError::OutOfRange {
-                name: name.to_owned(),
-                valid: Self::new(role, 0..=last),
-                nearest: Self::new(role, from.min(to).min(last)..=from.max(to).min(last)),
-            });
+            let valid = Self::new(role, 0..=last);
+            let nearest = Self::new(role, from.min(to).min(last)..=from.max(to).min(last));
+            let problem =
+                format!("`{name}` is not a range within {valid}; did you mean `{nearest}`?");
+            return Err(KeyError::here(problem));
         }
         Ok(Self::new(role, from..=to))
     }
@@ -247,7 +219,7 @@ impl Targets {
                 compact_offsets(targeted, &targeted_by_any_fault, new_size)
             };
 
-            let new_start = fleet.first_worker(index);
+            let new_start = fleet.workers_in(index).start;
             numbers.extend(offsets.into_iter().map(|offset| new_start + offset));
             old_start = old_range.end;
         }
@@ -259,15 +231,14 @@ impl fmt::Display for Targets {
     /// Collapses consecutive numbers into ranges, as in `w0..2,w7`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let prefix = self.role.prefix();
-        let numbers: Vec<usize> = self.numbers.iter().copied().collect();
-
-        let ranges: Vec<_> = numbers
-            .chunk_by(|number, next| number + 1 == *next)
-            .map(|range| match range {
-                [first, .., last] => format!("{prefix}{first}..{last}"),
-                _ => format!("{prefix}{}", range[0]),
-            })
-            .collect();
+        let range = |Span { first, last }| {
+            if first == last {
+                format!("{prefix}{first}")
+            } else {
+                format!("{prefix}{first}..{last}")
+            }
+        };
+        let ranges: Vec<_> = self.spans().into_iter().map(range).collect();
         f.write_str(&ranges.join(","))
     }
 }
@@ -279,10 +250,8 @@ fn parse_bounds(range: &str, prefix: &str, last: usize) -> Option<(usize, usize)
     }
 
     let (from, to) = range.split_once("..").unwrap_or((range, range));
-    Some((
-        from.parse().ok()?,
-        to.trim_start_matches(prefix).parse().ok()?,
-    ))
+    let to = to.trim_start_matches(prefix);
+    Some((from.parse().ok()?, to.parse().ok()?))
 }
 
 /// Returns the workers that belong to a group, as offsets from its first worker.
@@ -340,14 +309,15 @@ fn split_names(value: &Value) -> Vec<String> {
 }
 
 /// Builds the error for an unrecognized name. If the file defines zones or groups, the error suggests one of them.
-fn unknown_name(name: &str, fleet: FleetSize<'_>) -> TargetError {
+fn unknown_name(name: &str, fleet: FleetSize<'_>) -> KeyError {
     let known: Vec<_> = fleet.names().collect();
     if known.is_empty() {
-        return TargetError::UnknownName(name.to_owned());
+        return KeyError::here(format!(
+            "unknown name `{name}`; write gateways as \"gw-2\", \"gw-0..3\" or \"gw-*\", and workers as \"w7\", \"w0..9\" or \"w*\""
+        ));
     }
 
-    TargetError::UnknownGroup {
-        name: name.to_owned(),
-        suggestion: suggest(name, &known),
-    }
+    let advice = suggest(name, &known);
+    let problem = format!("`{name}` is not a gateway, worker, zone or group; {advice}");
+    KeyError::here(problem)
 }

@@ -3,7 +3,7 @@
 use bytesize::ByteSize;
 
 use super::distribution::parse_count;
-use super::error::{KeyError, Under, in_range};
+use super::error::{KeyError, KeyResult, Under, in_range};
 use super::keys::{ImageKeys, SideCallKeys, SubAgentKeys, WorkloadKeys};
 use super::quantity::text_of;
 use crate::workload::generate::TOKENS_MAX;
@@ -13,7 +13,7 @@ use crate::workload::{Children, Distribution, Images, Shape, TaskShape};
 const IMAGE_BYTES_MIN: u64 = 1_000;
 
 /// Validates the keys and fills in their defaults. `main` describes the workload's main conversations.
-pub(super) fn task_shape(keys: &WorkloadKeys, main: &Shape) -> Result<TaskShape, KeyError> {
+pub(super) fn task_shape(keys: &WorkloadKeys, main: &Shape) -> KeyResult<TaskShape> {
     let mut task = TaskShape {
         rollouts: in_range("rollouts", keys.rollouts.unwrap_or(1), 1, 256)?,
         ..TaskShape::default()
@@ -40,7 +40,7 @@ pub(super) fn task_shape(keys: &WorkloadKeys, main: &Shape) -> Result<TaskShape,
     Ok(task)
 }
 
-fn side_calls(keys: &SideCallKeys, main: &Shape) -> Result<Children, KeyError> {
+fn side_calls(keys: &SideCallKeys, main: &Shape) -> KeyResult<Children> {
     require_followups(main)?;
 
     Ok(Children {
@@ -54,7 +54,7 @@ fn side_calls(keys: &SideCallKeys, main: &Shape) -> Result<Children, KeyError> {
     })
 }
 
-fn sub_agents(keys: &SubAgentKeys, main: &Shape) -> Result<Children, KeyError> {
+fn sub_agents(keys: &SubAgentKeys, main: &Shape) -> KeyResult<Children> {
     require_followups(main)?;
 
     Ok(Children {
@@ -70,16 +70,11 @@ fn sub_agents(keys: &SubAgentKeys, main: &Shape) -> Result<Children, KeyError> {
     })
 }
 
-fn images(keys: &ImageKeys) -> Result<Images, KeyError> {
-    let bytes = match text_of(&keys.size).parse() {
-        Ok(ByteSize(bytes @ IMAGE_BYTES_MIN..=Images::BYTES_MAX)) => bytes,
-        _ => {
-            let problem = format!(
-                "expected a size from \"1kB\" to \"16MB\", but found {}",
-                keys.size
-            );
-            return Err(KeyError::new("size", problem));
-        }
+fn images(keys: &ImageKeys) -> KeyResult<Images> {
+    let size = &keys.size;
+    let Ok(ByteSize(bytes @ IMAGE_BYTES_MIN..=Images::BYTES_MAX)) = text_of(size).parse() else {
+        let problem = format!("expected a size from \"1kB\" to \"16MB\", but found {size}");
+        return Err(KeyError::new("size", problem));
     };
 
     Ok(Images {
@@ -91,7 +86,7 @@ fn images(keys: &ImageKeys) -> Result<Images, KeyError> {
 }
 
 /// Rejects child conversations in a workload that would never start one.
-fn require_followups(main: &Shape) -> Result<(), KeyError> {
+fn require_followups(main: &Shape) -> KeyResult<()> {
     if main.turns.max < 2 {
         return Err(KeyError::here(
             "these requests are sent between turns, but each session has only one; raise the workload's `turns`",

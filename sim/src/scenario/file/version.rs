@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use super::error::KeyError;
+use super::error::{KeyError, KeyResult};
 
 /// The version that this release writes.
 const VERSION: u64 = 1;
@@ -13,7 +13,7 @@ const VERSION: u64 = 1;
 /// Removes a document's `version` key, and leaves the document in the current format.
 ///
 /// This comes before any other check, because a later version may have keys that would be reported as typos.
-pub(super) fn upgrade(document: &mut Value) -> Result<(), KeyError> {
+pub(super) fn upgrade(document: &mut Value) -> KeyResult<()> {
     let keys = document.as_object_mut();
     let Some(version) = keys.and_then(|keys| keys.shift_remove("version")) else {
         return Ok(());

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Overrides;
 use super::decode::deserialize;
 use super::distribution::{Domain, parse_count};
-use super::error::{KeyError, TRACE_OPTION, Under, in_range, suggest};
+use super::error::{KeyError, KeyResult, TRACE_OPTION, Under, in_range, suggest};
 use super::groups::GroupSize;
 use super::keys::{WorkloadKeys, ZoneKeys};
 use super::network::check_known_zone;
@@ -54,7 +54,7 @@ pub(super) struct Context<'a> {
 pub(super) fn read_trace_option(
     workloads: Option<&Value>,
     overrides: Overrides<'_>,
-) -> Result<Option<Trace>, KeyError> {
+) -> KeyResult<Option<Trace>> {
     let first = workloads.map(|value| value.get(0).unwrap_or(value));
     let options = ReadOptions {
         model: first.and_then(|workload| workload["trace_model"].as_str()),
@@ -70,7 +70,7 @@ pub(super) fn read_trace_option(
 pub(super) fn parse_workloads(
     value: Option<&Value>,
     mut context: Context<'_>,
-) -> Result<Vec<Traffic>, KeyError> {
+) -> KeyResult<Vec<Traffic>> {
     let empty_table = Value::Object(Default::default());
     let value = value.unwrap_or(&empty_table);
     let tables = items_of(value);
@@ -89,10 +89,8 @@ pub(super) fn parse_workloads(
             .and_then(|keys| build_workload(&keys, &context))
             .under(&path)?;
 
-        if workloads
-            .iter()
-            .any(|earlier| earlier.name == workload.name)
-        {
+        let is_taken = workloads.iter().any(|other| other.name == workload.name);
+        if is_taken {
             workload.name += &format!("-{index}");
         }
         workloads.push(workload);
@@ -104,7 +102,7 @@ pub(super) fn parse_workloads(
 }
 
 /// Validates one workload's keys, fills in the defaults, and reads its trace if it has one.
-fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic, KeyError> {
+fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> KeyResult<Traffic> {
     let kind = keys.kind.unwrap_or(Kind::Agents);
     let shape = override_shape(kind.shape(), keys)?;
     let is_customized = shape != kind.shape();
@@ -169,7 +167,7 @@ fn build_workload(keys: &WorkloadKeys, context: &Context<'_>) -> Result<Traffic,
 }
 
 /// Validates `max_context_tokens`, which must leave a trace at least one session.
-fn context_limit(keys: &WorkloadKeys, trace: Option<&Trace>) -> Result<u64, KeyError> {
+fn context_limit(keys: &WorkloadKeys, trace: Option<&Trace>) -> KeyResult<u64> {
     let Some(limit) = keys.max_context_tokens else {
         return Ok(TOKENS_MAX);
     };
@@ -194,11 +192,7 @@ fn workers_for(client: &ClientPlan, groups: &[GroupSize<'_>]) -> usize {
 
 /// Determines how sessions arrive: at a trace's recorded times, at a rate, or in a closed loop. The default rate is
 /// proportional to the `workers` that serve the workload.
-fn arrivals(
-    keys: &WorkloadKeys,
-    trace: Option<&Trace>,
-    workers: usize,
-) -> Result<Arrivals, KeyError> {
+fn arrivals(keys: &WorkloadKeys, trace: Option<&Trace>, workers: usize) -> KeyResult<Arrivals> {
     if keys.share_clients == Some(true) && keys.clients.is_none() {
         let problem = "only a closed loop has clients to share; add `clients`";
         return Err(KeyError::new("share_clients", problem));
@@ -262,7 +256,7 @@ fn overrides_trace_timing(keys: &WorkloadKeys) -> bool {
 }
 
 /// Validates the `load` key, whose points must be in chronological order.
-fn load_profile(keys: &WorkloadKeys) -> Result<Vec<LoadPoint>, KeyError> {
+fn load_profile(keys: &WorkloadKeys) -> KeyResult<Vec<LoadPoint>> {
     let mut points = Vec::<LoadPoint>::new();
     for (index, point) in keys.load.iter().flatten().enumerate() {
         let at_ms = point.at.ms();
@@ -278,7 +272,7 @@ fn load_profile(keys: &WorkloadKeys) -> Result<Vec<LoadPoint>, KeyError> {
 }
 
 /// Validates the keys that describe client behaviour, and fills in their defaults.
-fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan, KeyError> {
+fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> KeyResult<ClientPlan> {
     let bytes_per_token = keys.bytes_per_token.unwrap_or(BYTES_PER_TOKEN);
     in_range("bytes_per_token", bytes_per_token, 1.0, 16.0)?;
     if keys.timeout.is_some_and(|timeout| timeout.us == 0) {
@@ -329,7 +323,7 @@ fn client_plan(keys: &WorkloadKeys, context: &Context<'_>) -> Result<ClientPlan,
 }
 
 /// Checks that some worker serves the requested model. The model can be omitted if the fleet serves only one.
-fn resolve_model(requested: Option<&str>, groups: &[GroupSize<'_>]) -> Result<String, KeyError> {
+fn resolve_model(requested: Option<&str>, groups: &[GroupSize<'_>]) -> KeyResult<String> {
     let mut served: Vec<&str> = groups
         .iter()
         .filter(|group| group.workers > 0)
@@ -355,7 +349,7 @@ fn resolve_model(requested: Option<&str>, groups: &[GroupSize<'_>]) -> Result<St
 }
 
 /// Replaces the parts of a predefined shape that the workload sets explicitly.
-fn override_shape(mut shape: Shape, keys: &WorkloadKeys) -> Result<Shape, KeyError> {
+fn override_shape(mut shape: Shape, keys: &WorkloadKeys) -> KeyResult<Shape> {
     if let Some(prefixes) = keys.prefixes {
         shape.prefixes = in_range("prefixes", prefixes, 1, 1 << 32)?;
     }
