@@ -63,11 +63,8 @@ impl fmt::Display for ConvergenceTimes {
         let slowest: Vec<_> = slowest
             .map(|(ms, seed)| format!("{ms} (seed {seed})"))
             .collect();
-        write!(
-            f,
-            "slowest convergence in virtual ms: {}",
-            slowest.join(", ")
-        )
+        let slowest = slowest.join(", ");
+        write!(f, "slowest convergence in virtual ms: {slowest}")
     }
 }
 

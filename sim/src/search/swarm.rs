@@ -187,13 +187,11 @@ pub fn on_threads<T: Send>(jobs: usize, work: impl FnOnce() -> T + Send) -> T {
 /// Runs a plan with an optional tracer.
 #[must_use]
 pub fn run_traced(plan: &Plan, tracer: Option<Box<dyn Tracer>>) -> Outcome {
-    let mut world = World::new(
-        plan.clone(),
-        RunOptions {
-            tracer,
-            ..RunOptions::default()
-        },
-    );
+    let options = RunOptions {
+        tracer,
+        ..RunOptions::default()
+    };
+    let mut world = World::new(plan.clone(), options);
     world.run_to_end();
     world.finish()
 }

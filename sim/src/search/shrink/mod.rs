@@ -135,10 +135,8 @@ impl Shrinker<'_> {
         self.runs += 1;
         let outcome = (self.run)(&plan);
 
-        let still_fails = outcome
-            .violations
-            .first()
-            .is_some_and(|violation| violation.invariant == self.invariant);
+        let first = outcome.violations.first();
+        let still_fails = first.is_some_and(|violation| violation.invariant == self.invariant);
         if still_fails {
             self.best = plan;
             self.outcome = outcome;
@@ -159,15 +157,10 @@ impl Shrinker<'_> {
             self.keep_if_failing(truncated);
         }
 
-        let violation = self
-            .outcome
-            .violations
-            .into_iter()
-            .next()
-            .expect("the shrinker should only keep plans with a violation");
         Shrunk {
             plan: self.best,
-            violation,
+            // The shrinker only keeps plans that have a violation.
+            violation: self.outcome.violations.remove(0),
             runs: self.runs,
             is_limited,
         }

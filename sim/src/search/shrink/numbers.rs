@@ -29,7 +29,7 @@ const BISECTION_STEPS_MAX: u32 = 12;
 /// The interval width at which the bisection of a probability stops.
 const PROBABILITY_PRECISION: f64 = 0.000_5;
 
-pub(super) fn to_json(value: &impl Serialize) -> Value {
+fn to_json(value: &impl Serialize) -> Value {
     serde_json::to_value(value).expect("the plan should be serializable")
 }
 
@@ -122,23 +122,18 @@ fn simplify_field(shrinker: &mut Shrinker<'_>, path: &str) {
     let json = to_json(&shrinker.best);
     let mut propose = |value: Value| try_value(shrinker, path, value);
 
-    match json.pointer(path) {
-        Some(Value::Bool(true)) => {
-            propose(false.into());
-        }
+    let empty = match json.pointer(path) {
+        Some(Value::Bool(true)) => Value::Bool(false),
         // If the object is required, the candidate fails to parse and is discarded.
-        Some(Value::Object(_)) => {
-            propose(Value::Null);
-        }
+        Some(Value::Object(_)) => Value::Null,
+        Some(Value::Array(_)) => Value::Array(Vec::new()),
         Some(Value::Number(number)) => match number.as_i64() {
-            Some(value) => reduce_integer(value, propose),
-            None => reduce_probability(number.as_f64().unwrap_or(0.0), propose),
+            Some(value) => return reduce_integer(value, propose),
+            None => return reduce_probability(number.as_f64().unwrap_or(0.0), propose),
         },
-        Some(Value::Array(_)) => {
-            propose(Value::Array(Vec::new()));
-        }
-        Some(Value::Null | Value::Bool(false) | Value::String(_)) | None => {}
-    }
+        Some(Value::Null | Value::Bool(false) | Value::String(_)) | None => return,
+    };
+    propose(empty);
 }
 
 /// Moves an integer towards zero: tries 0, then ±1, then bisects. `propose` returns whether a value was kept.

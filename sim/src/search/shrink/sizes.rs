@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::Shrinker;
-use super::numbers::to_json;
 use crate::scenario::{Event, Fault, Plan, Serving};
 
 /// The smallest mesh that still replicates anything.
 const NODES_MIN: u64 = 2;
+
+/// Sets one of a plan's sizes, such as its worker count.
+type SetSize = fn(&mut Plan, u64);
 
 /// Tries to remove all zones.
 pub(super) fn remove_zones(shrinker: &mut Shrinker<'_>) {
@@ -47,50 +49,34 @@ fn truncate_zones(serving: &mut Serving, nodes: usize) {
 /// Removes as many of the highest-numbered gateways as possible.
 pub(super) fn reduce_nodes(shrinker: &mut Shrinker<'_>) {
     let nodes = shrinker.best.nodes as u64;
-    bisect(shrinker, "nodes", NODES_MIN..nodes, with_nodes);
+    bisect(shrinker, "nodes", NODES_MIN..nodes, truncate_nodes);
 }
 
 /// Removes as many of the highest-numbered workers as possible.
 pub(super) fn reduce_workers(shrinker: &mut Shrinker<'_>) {
     let workers = shrinker.best.workers as u64;
-    bisect(shrinker, "workers", 1..workers, with_workers);
-}
-
-fn with_workers(plan: &Plan, workers: u64) -> Plan {
-    make_consistent(Plan {
-        workers: workers as usize,
-        ..plan.clone()
-    })
+    let set_workers = |plan: &mut Plan, workers| plan.workers = workers as usize;
+    bisect(shrinker, "workers", 1..workers, set_workers);
 }
 
 /// Shortens the period of faults and load, first to the time of the violation and then by bisection.
 pub(super) fn reduce_duration(shrinker: &mut Shrinker<'_>) {
+    let set_duration = |plan: &mut Plan, faults_ms| plan.faults_ms = faults_ms;
+
     let violation_ms = shrinker.outcome.ended_us / 1_000 + 1;
     if violation_ms < shrinker.best.faults_ms {
-        let plan = with_duration(&shrinker.best, violation_ms);
+        let plan = resized(&shrinker.best, violation_ms, set_duration);
         shrinker.try_plan("duration", plan);
     }
 
     let faults_ms = shrinker.best.faults_ms;
-    bisect(shrinker, "duration", 1..faults_ms, with_duration);
-}
-
-fn with_duration(plan: &Plan, faults_ms: u64) -> Plan {
-    make_consistent(Plan {
-        faults_ms,
-        ..plan.clone()
-    })
+    bisect(shrinker, "duration", 1..faults_ms, set_duration);
 }
 
 /// Searches for the smallest size at which the plan still fails: tries the smallest of `sizes` first, then bisects.
 ///
-/// `sizes` ends at the best plan's size, and `resize` returns a copy of a plan with a different size.
-fn bisect(
-    shrinker: &mut Shrinker<'_>,
-    pass: &str,
-    sizes: Range<u64>,
-    resize: fn(&Plan, u64) -> Plan,
-) {
+/// `sizes` ends at the best plan's size.
+fn bisect(shrinker: &mut Shrinker<'_>, pass: &str, sizes: Range<u64>, set_size: SetSize) {
     let mut too_small = sizes.start - 1;
     let mut current = sizes.end;
     while too_small + 1 < current && !shrinker.is_budget_spent() {
@@ -100,7 +86,7 @@ fn bisect(
             too_small.midpoint(current)
         };
 
-        let plan = resize(&shrinker.best, candidate);
+        let plan = resized(&shrinker.best, candidate, set_size);
         if shrinker.try_plan(pass, plan) {
             current = candidate;
         } else {
@@ -109,13 +95,10 @@ fn bisect(
     }
 }
 
-/// Returns a copy of `plan` with only the first `nodes` gateways, and without settings or faults for the others.
-fn with_nodes(plan: &Plan, nodes: u64) -> Plan {
+/// Keeps only the first `nodes` gateways, and removes the others' settings.
+fn truncate_nodes(plan: &mut Plan, nodes: u64) {
     let nodes = nodes as usize;
-    let mut plan = Plan {
-        nodes,
-        ..plan.clone()
-    };
+    plan.nodes = nodes;
 
     plan.starts_ms.truncate(nodes);
     plan.offsets_ms.truncate(nodes);
@@ -140,12 +123,13 @@ fn with_nodes(plan: &Plan, nodes: u64) -> Plan {
     let largest_minority = nodes.saturating_sub(1) / 2;
     plan.broken.retain(|broken| broken.node < nodes);
     plan.broken.truncate(largest_minority);
-
-    make_consistent(plan)
 }
 
-/// Fixes up a plan whose fleet or duration was reduced, by clamping start times and dropping invalid events.
-fn make_consistent(mut plan: Plan) -> Plan {
+/// Returns a smaller copy of a plan, and keeps it valid by clamping start times and dropping invalid events.
+fn resized(plan: &Plan, size: u64, set_size: SetSize) -> Plan {
+    let mut plan = plan.clone();
+    set_size(&mut plan, size);
+
     for start_ms in &mut plan.starts_ms {
         *start_ms = plan.faults_ms.min(*start_ms);
     }
@@ -175,35 +159,24 @@ fn make_consistent(mut plan: Plan) -> Plan {
     Plan { events, ..plan }
 }
 
-/// Returns the fault's variant name. Serde encodes a variant as a single-key object, or as a string if it has no
-/// fields.
-fn fault_kind(event: &Event) -> String {
-    let fault = to_json(&event.fault);
-    let name = fault
-        .as_object()
-        .and_then(|fault| fault.keys().next())
-        .map(String::as_str)
-        .or(fault.as_str());
-    name.unwrap_or_default().to_owned()
+/// Returns the name of the fault's variant, such as `rolling-restart`.
+fn fault_kind(event: &Event) -> &'static str {
+    event.fault.into()
 }
 
 /// Tries to remove all faults. If the failure needs some of them, tries to remove one kind of fault at a time.
 pub(super) fn remove_fault_kinds(shrinker: &mut Shrinker<'_>) {
-    if !shrinker.best.events.is_empty() {
-        let without_faults = Plan {
-            events: Vec::new(),
-            ..shrinker.best.clone()
-        };
-        if shrinker.try_plan("all faults", without_faults) {
-            return;
-        }
+    let mut without_faults = shrinker.best.clone();
+    without_faults.events.clear();
+    if shrinker.try_plan("all faults", without_faults) {
+        return;
     }
 
-    let names: BTreeSet<String> = shrinker.best.events.iter().map(fault_kind).collect();
+    let names: BTreeSet<&str> = shrinker.best.events.iter().map(fault_kind).collect();
     for name in names {
         let mut plan = shrinker.best.clone();
         plan.events.retain(|event| fault_kind(event) != name);
-        shrinker.try_plan(&name, plan);
+        shrinker.try_plan(name, plan);
     }
 }
 
