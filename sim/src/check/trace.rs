@@ -178,12 +178,10 @@ fn is_protocol_activity(step: &Step, nodes: &[usize]) -> bool {
 /// Describes the first difference between two runs. Returns `None` if the stored events are equal.
 #[must_use]
 pub fn first_difference(one: &Collected, other: &Collected) -> Option<String> {
-    for (left, right) in one.0.iter().zip(&other.0) {
-        if left != right {
-            return Some(format!(
-                "the first different events are\n  {left}\n  {right}"
-            ));
-        }
+    let mut pairs = one.0.iter().zip(&other.0);
+    if let Some((left, right)) = pairs.find(|(left, right)| left != right) {
+        let message = format!("the first different events are\n  {left}\n  {right}");
+        return Some(message);
     }
     if one.0.len() == other.0.len() {
         return None;

@@ -25,13 +25,9 @@ pub fn check(name: &str, outcome: Unrouted<'_>, usable_workers: usize) -> Option
         outcome,
         Unrouted::Rejected(Rejection::QueueFull | Rejection::QueueTimeout)
     );
-    if usable_workers == 0 || is_overload {
-        return None;
-    }
-
     let message =
-        format!("{name} has {usable_workers} usable workers, but a request is {outcome:?}");
-    Some(Violation::new("I11", message))
+        format_args!("{name} has {usable_workers} usable workers, but a request is {outcome:?}");
+    Violation::unless(usable_workers == 0 || is_overload, "I11", message)
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ pub(crate) struct Backlog<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Contests(BTreeMap<(Party, Party), Contest>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Contest {
     since_us: u64,
     /// The lowest permitted ratio between `tokens` and `rival_tokens`.
@@ -134,12 +134,10 @@ impl Contests {
                     since_us: now_us,
                     ratio_min,
                     tokens: own.running_tokens,
-                    rival_tokens: 0,
-                    rival_requests: 0,
                     started_us: now_us,
-                    overtaking_requests: 0,
                     owed_tokens: own.turn_tokens,
                     turn_tokens: own.turn_tokens,
+                    ..Contest::default()
                 });
             }
         }

@@ -52,12 +52,9 @@ impl QueueOccupancy {
     /// Checks that gateway `name` was right to push the request out of the queue.
     #[must_use]
     pub fn check_pushed_out(self, name: &str) -> Option<Violation> {
-        if self.occupied_by_tenant > 0 && !self.may_push_out() {
-            return None;
-        }
-
-        let message = format!("{name} took a queue entry from a light tenant: {self:?}");
-        Some(Violation::new("I14", message))
+        let is_heavy = self.occupied_by_tenant > 0 && !self.may_push_out();
+        let message = format_args!("{name} took a queue entry from a light tenant: {self:?}");
+        Violation::unless(is_heavy, "I14", message)
     }
 
     /// Checks that gateway `name` was right to queue the request. `before` still includes any entry that was pushed out.
@@ -75,12 +72,8 @@ impl QueueOccupancy {
         };
         let has_pushed_out = (has_other_tenant_lost && before.may_push_out())
             || (has_sibling_lost && before.may_push_out_sibling());
-        if self.has_free_entry() || has_pushed_out {
-            return None;
-        }
-
-        let message = format!("{name} gave a tenant more than its fair share: {self:?}");
-        Some(Violation::new("I14", message))
+        let message = format_args!("{name} gave a tenant more than its fair share: {self:?}");
+        Violation::unless(self.has_free_entry() || has_pushed_out, "I14", message)
     }
 
     /// Checks that gateway `name` was right not to queue the request.
@@ -89,14 +82,12 @@ impl QueueOccupancy {
     /// them, and no heavier tenant could have made room.
     #[must_use]
     pub fn check_refused(queues: &[Self], name: &str) -> Option<Violation> {
-        if queues.iter().any(|queue| {
+        let is_full_for_tenant = |queue: &Self| {
             !queue.has_free_entry() && !queue.may_push_out() && !queue.may_push_out_sibling()
-        }) {
-            return None;
-        }
-
-        let message = format!("{name} rejected a tenant that is below its fair share: {queues:?}");
-        Some(Violation::new("I14", message))
+        };
+        let message =
+            format_args!("{name} rejected a tenant that is below its fair share: {queues:?}");
+        Violation::unless(queues.iter().any(is_full_for_tenant), "I14", message)
     }
 }
 
@@ -116,12 +107,9 @@ impl Published {
     /// may drop in between, because other requests can end.
     #[must_use]
     pub fn check_rejected(self, after: Self, name: &str) -> Option<Violation> {
-        if after.placements == self.placements && after.pending <= self.pending {
-            return None;
-        }
-
-        let message = format!("{name}: a rejected request changed {self:?} to {after:?}");
-        Some(Violation::new("I14", message))
+        let is_unchanged = after.placements == self.placements && after.pending <= self.pending;
+        let message = format_args!("{name}: a rejected request changed {self:?} to {after:?}");
+        Violation::unless(is_unchanged, "I14", message)
     }
 }
 

@@ -47,15 +47,11 @@ impl ReferenceBucket {
             .retain(|accepted_us| now_us < accepted_us + PROPAGATION_US);
         let tolerance = self.recent_us.len() as f64 + per_s;
         self.recent_us.push_back(now_us);
-        if self.used <= per_minute + tolerance {
-            return None;
-        }
-
-        let message = format!(
+        let message = format_args!(
             "{name} let a tenant use {:.1} of its {per_minute} requests per minute",
             self.used
         );
-        Some(Violation::new("I16", message))
+        Violation::unless(self.used <= per_minute + tolerance, "I16", message)
     }
 }
 

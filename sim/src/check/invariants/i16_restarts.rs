@@ -28,12 +28,8 @@ impl Scrape {
     /// gateway that had the highest count so far.
     pub(crate) fn check_justified(self, highest: Self) -> Option<Violation> {
         let restarts = self.at_end.restarts - highest.at_start.restarts;
-        (self.counted > highest.counted + restarts).then(|| {
-            Violation::new(
-                "I16",
-                format!("a false restart was counted between {highest:?} and {self:?}"),
-            )
-        })
+        let message = format_args!("a false restart was counted between {highest:?} and {self:?}");
+        Violation::unless(self.counted <= highest.counted + restarts, "I16", message)
     }
 
     /// Checks an owner's two consecutive scrapes, between which it found the engine stopped.
@@ -41,12 +37,9 @@ impl Scrape {
         let is_proven = self.at_start.restarts > previous.at_end.restarts
             && self.at_end.restarts == previous.at_start.restarts + 1
             && self.at_end.prompt_tokens < previous.at_start.prompt_tokens;
-        (is_proven && self.counted <= previous.counted).then(|| {
-            Violation::new(
-                "I16",
-                format!("a restart was missed between {previous:?} and {self:?}"),
-            )
-        })
+        let is_counted = self.counted > previous.counted;
+        let message = format_args!("a restart was missed between {previous:?} and {self:?}");
+        Violation::unless(is_counted || !is_proven, "I16", message)
     }
 }
 

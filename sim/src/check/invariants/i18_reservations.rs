@@ -14,34 +14,23 @@ pub(crate) fn check_held(
     reservations: usize,
     attempts: usize,
 ) -> Option<Violation> {
-    if reservations == attempts {
-        return None;
-    }
-
-    let message =
-        format!("{name} holds {reservations} reservations on w{worker} for {attempts} attempts");
-    Some(Violation::new("I18", message))
+    let message = format_args!(
+        "{name} holds {reservations} reservations on w{worker} for {attempts} attempts"
+    );
+    Violation::unless(reservations == attempts, "I18", message)
 }
 
 /// Checks that a lone gateway may have this many `attempts` on a worker that states its `slots`.
 pub(crate) fn check_limit(worker: usize, slots: u32, attempts: usize) -> Option<Violation> {
     let limit = concurrency_limit(slots);
-    if attempts <= limit as usize {
-        return None;
-    }
-
     let message =
-        format!("w{worker} has {attempts} attempts, but its concurrency limit is {limit}");
-    Some(Violation::new("I18", message))
+        format_args!("w{worker} has {attempts} attempts, but its concurrency limit is {limit}");
+    Violation::unless(attempts <= limit as usize, "I18", message)
 }
 
 /// Checks that gateway `name` may reject a queued request for lack of workers, after the request has `waited` so long.
 pub(crate) fn check_dropped(name: &str, waited: Duration) -> Option<Violation> {
-    if waited >= OUTAGE_GRACE {
-        return None;
-    }
-
     let message =
-        format!("{name} dropped a queued request after {waited:.1?} because of an outage");
-    Some(Violation::new("I18", message))
+        format_args!("{name} dropped a queued request after {waited:.1?} because of an outage");
+    Violation::unless(waited >= OUTAGE_GRACE, "I18", message)
 }

@@ -53,12 +53,9 @@ impl WorkerState {
 pub(crate) fn check_usage(tenant: u64, refill_times: &[Duration]) -> Option<Violation> {
     let shortest = *refill_times.iter().min()?;
     let longest = *refill_times.iter().max()?;
-    if longest <= shortest + Duration::from_secs(1) {
-        return None;
-    }
-
-    let message = format!(
+    let do_agree = longest <= shortest + Duration::from_secs(1);
+    let message = format_args!(
         "the gateways disagree on tenant {tenant}'s usage: its bucket refills in {refill_times:.1?}"
     );
-    Some(Violation::new("I19", message))
+    Violation::unless(do_agree, "I19", message)
 }

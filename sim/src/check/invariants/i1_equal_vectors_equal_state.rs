@@ -19,26 +19,22 @@ pub(super) fn check(nodes: &[NodeState], oracle: &Oracle) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (index, one) in clean.iter().enumerate() {
         for other in &clean[index + 1..] {
-            if one.digest == other.digest && one.state != other.state {
-                let message = format!(
-                    "{} and {} have equal digests and different states",
-                    one.name, other.name
-                );
+            let mut report = |symptom: &str| {
+                let message = format!("{} and {} have {symptom}", one.name, other.name);
                 violations.push(Violation::new("I1", message));
+            };
+            if one.digest == other.digest && one.state != other.state {
+                report("equal digests and different states");
             }
 
             // After some faults, such as ops lost with their writer, vectors no longer determine states. The oracle
             // then stops being exact.
             let must_match = oracle.is_exact()
                 && one.vector == other.vector
-                && have_same_feed_positions(one, other);
+                && feed_positions(one).eq(feed_positions(other));
             let only_digests_differ = one.digest != other.digest && one.state == other.state;
             if must_match && (only_digests_differ || !are_equal(&one.state, &other.state)) {
-                let message = format!(
-                    "{} and {} have equal clean vectors and different states",
-                    one.name, other.name
-                );
-                violations.push(Violation::new("I1", message));
+                report("equal clean vectors and different states");
             }
         }
     }
@@ -70,11 +66,7 @@ fn used_records(state: &Expanded) -> impl Iterator<Item = (&WorkerId, &WorkerRec
     })
 }
 
-/// Returns whether both nodes have the same feeds, each at the same position.
-fn have_same_feed_positions(one: &NodeState, other: &NodeState) -> bool {
-    feed_positions(one).eq(feed_positions(other))
-}
-
+/// Returns each of the node's feeds with its position.
 fn feed_positions(node: &NodeState) -> impl Iterator<Item = (&WorkerId, &StoredKey)> {
     let feeds = &node.state.feeds;
     feeds.iter().map(|(worker, feed)| (worker, &feed.key))

@@ -40,12 +40,10 @@ impl RejectedRequest {
             && (self.waited >= self.queue_timeout || self.has_client_error);
         let is_queue_full =
             self.rejection == Rejection::QueueFull && self.waiting >= self.waiting_max;
-        if self.healthy_workers == 0 || has_timed_out || is_queue_full {
-            return None;
-        }
-
-        let message = format!("a request was rejected although no limit was reached: {self:?}");
-        Some(Violation::new("I20", message))
+        let is_justified = self.healthy_workers == 0 || has_timed_out || is_queue_full;
+        let message =
+            format_args!("a request was rejected although no limit was reached: {self:?}");
+        Violation::unless(is_justified, "I20", message)
     }
 }
 

@@ -46,15 +46,13 @@ impl Owners {
     /// the message, as in "probe".
     pub(crate) fn check(self, job: &str, worker: usize) -> Option<Violation> {
         let local_places = self.local_gateways.min(OWNERS);
-        if self.local_owners >= local_places && self.remote_owners <= OWNERS - local_places {
-            return None;
-        }
-
-        let message = format!(
+        let is_local =
+            self.local_owners >= local_places && self.remote_owners <= OWNERS - local_places;
+        let message = format_args!(
             "{} gateways in other zones {job} w{worker}, and {} of the {} in its own zone",
             self.remote_owners, self.local_owners, self.local_gateways
         );
-        Some(Violation::new("I21", message))
+        Violation::unless(is_local, "I21", message)
     }
 }
 

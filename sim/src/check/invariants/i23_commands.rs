@@ -7,7 +7,7 @@ use covey_crdt::id::{BootId, WorkerId};
 use covey_crdt::replica::Replica;
 use covey_crdt::timestamp::Timestamp;
 
-use super::Violation;
+use super::{Violation, has_labels};
 
 /// The drained workers of a replica, each with its engine's boot ID. Simulated operators set no other labels.
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ impl Drains {
     pub(crate) fn new(replica: &Replica) -> Self {
         let mut drains = Vec::new();
         for (worker, record) in replica.records() {
-            if (record.meta.as_ref()).is_some_and(|meta| !meta.labels.is_empty()) {
+            if has_labels(record) {
                 drains.push((worker.clone(), record.incarnation.boot_id.clone()));
             }
         }

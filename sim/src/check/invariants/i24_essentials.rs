@@ -9,7 +9,7 @@ use covey_crdt::hash::PathId;
 use covey_crdt::id::{BootId, WorkerId};
 use covey_crdt::replica::Replica;
 
-use super::Violation;
+use super::{Violation, has_labels};
 
 /// Something that only the mesh knows about an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +31,7 @@ impl KnownEssentials {
                 self.0.insert((worker.clone(), boot_id, essential));
             };
 
-            if (record.meta.as_ref()).is_some_and(|meta| !meta.labels.is_empty()) {
+            if has_labels(record) {
                 add(Essential::Drain);
             }
             for (keyspace, placed) in replica.holders_in(worker) {

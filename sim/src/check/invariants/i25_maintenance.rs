@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use covey_crdt::replica::Replica;
 use covey_crdt::worker::maintained_worker;
 
-use super::Violation;
+use super::{Violation, has_labels};
 
 /// The names of the workers that a gateway's replica has ever shown as disabled.
 #[derive(Clone, Debug, Default)]
@@ -19,10 +19,7 @@ impl KnownDisabled {
     pub(crate) fn observe(&mut self, replica: &Replica) {
         for (id, record) in replica.records() {
             if let Some(name) = maintained_worker(id)
-                && record
-                    .meta
-                    .as_ref()
-                    .is_some_and(|meta| !meta.labels.is_empty())
+                && has_labels(record)
             {
                 self.0.insert(name.to_owned());
             }
@@ -39,13 +36,9 @@ impl KnownDisabled {
         let mut present = Self::default();
         present.observe(replica);
 
-        let worker = self
-            .0
-            .difference(&present.0)
-            .find(|name| !has_enabled(name))?;
-        Some(Violation::new(
-            "I25",
-            format!("{gateway} has forgotten that {worker} is disabled"),
-        ))
+        let mut lost = self.0.difference(&present.0);
+        let worker = lost.find(|name| !has_enabled(name))?;
+        let message = format!("{gateway} has forgotten that {worker} is disabled");
+        Some(Violation::new("I25", message))
     }
 }

@@ -11,7 +11,8 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
     let mut mismatches = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
         for (path, (timestamp, depth)) in blocks {
-            let parent = oracle.parent(*path).and_then(|parent| blocks.get(&parent));
+            let parent_path = oracle.paths.parent(*path);
+            let parent = parent_path.and_then(|parent| blocks.get(&parent));
             let has_valid_parent =
                 parent.is_some_and(|(parent_timestamp, _)| parent_timestamp >= timestamp);
             if *depth == 1 || has_valid_parent {

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use covey_crdt::change::HolderKey;
 use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::timestamp::Watermark;
+use covey_crdt::worker::WorkerRecord;
 use covey_mesh::node::Node;
 
 use super::Violation;
@@ -20,7 +21,7 @@ use crate::check::oracle::{Oracle, holder_key};
 #[derive(Clone, Debug, Default)]
 pub struct HighWater {
     vector: BTreeMap<ReplicaId, u64>,
-    records: BTreeMap<WorkerId, RecordValues>,
+    records: BTreeMap<WorkerId, WorkerRecord>,
     watermarks: BTreeMap<HolderKey, Watermark>,
 }
 
@@ -41,11 +42,7 @@ impl HighWater {
     fn from_node(node: &Node) -> Self {
         let mut records = BTreeMap::new();
         for (worker, record) in node.replica().records() {
-            let values = RecordValues {
-                incarnation: record.incarnation.clone(),
-                capacity_tokens: record.capacity_tokens,
-            };
-            records.insert(worker.clone(), values);
+            records.insert(worker.clone(), record.clone());
         }
 
         // A holder is one of a worker's caches. Each has its own watermark.
@@ -117,11 +114,8 @@ impl HighWater {
                 continue;
             }
 
-            if self
-                .watermarks
-                .get(key)
-                .is_some_and(|before| before > after)
-            {
+            let before = self.watermarks.get(key);
+            if before.is_some_and(|before| before > after) {
                 regressions.push(format!("the watermark of {worker} decreased"));
             }
         }
@@ -131,13 +125,6 @@ impl HighWater {
     fn incarnation(&self, worker: &WorkerId) -> Option<&Incarnation> {
         self.records.get(worker).map(|record| &record.incarnation)
     }
-}
-
-/// The monotonic parts of a worker record.
-#[derive(Clone, Debug)]
-struct RecordValues {
-    incarnation: Incarnation,
-    capacity_tokens: Option<u64>,
 }
 
 /// Returns whether a capacity increased. An unknown capacity counts as larger than any known one.

@@ -9,6 +9,7 @@ use crate::check::oracle::Oracle;
 
 /// Reports the first phantom block in each cache, and any coverage that belongs to an unknown worker.
 pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
+    let paths = &oracle.paths;
     let mut mismatches = Vec::new();
     for (key, (_, blocks)) in &node.state.coverage {
         let worker = &key.worker;
@@ -20,9 +21,9 @@ pub(super) fn check(node: &NodeState, oracle: &Oracle) -> Vec<Violation> {
         let incarnation = &record.incarnation;
         let phantom = blocks.keys().find(|path| {
             if key.keyspace.is_kv_cache() {
-                !oracle.was_accepted(worker, incarnation, **path)
+                !paths.was_accepted(worker, incarnation, **path)
             } else {
-                !oracle.was_accepted_by(worker, &incarnation.boot_id, **path)
+                !paths.was_accepted_by(worker, &incarnation.boot_id, **path)
             }
         });
         if let Some(path) = phantom {

@@ -107,7 +107,13 @@ impl<'a> EngineStates<'a> {
 pub(super) fn check(node: &NodeState, engines: &EngineStates<'_>) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (worker, feed) in &node.state.feeds {
-        if feed.is_last && !matches_engine(worker, feed, engines) {
+        if !feed.is_last {
+            continue;
+        }
+
+        let blocks = blocks(feed);
+        let mut processes = engines.matching(worker, &feed.key, &blocks, feed.is_complete);
+        if processes.next().is_none() {
             violations.push(violation(&node.name, worker, feed, engines));
         }
     }
@@ -122,11 +128,9 @@ pub(super) fn violation(
     engines: &EngineStates<'_>,
 ) -> Violation {
     let differences = engines.differences(worker, feed.key.position, &blocks(feed));
-    let ExpandedFeed {
-        key, is_complete, ..
-    } = feed;
     let message = format!(
-        "{name}: the feed of {worker} at {key:?} (complete: {is_complete}) is wrong: {differences}"
+        "{name}: the feed of {worker} at {:?} (complete: {}) is wrong: {differences}",
+        feed.key, feed.is_complete
     );
     Violation::new("I7", message)
 }
@@ -137,14 +141,6 @@ pub(super) fn blocks(feed: &ExpandedFeed) -> BTreeSet<LaneBlock> {
     lanes
         .flat_map(|((_, lane), blocks)| blocks.iter().map(|block| (*lane, *block)))
         .collect()
-}
-
-/// Returns whether the feed matches the cache of any of the worker's processes.
-fn matches_engine(worker: &WorkerId, feed: &ExpandedFeed, engines: &EngineStates<'_>) -> bool {
-    engines
-        .matching(worker, &feed.key, &blocks(feed), feed.is_complete)
-        .next()
-        .is_some()
 }
 
 /// Reports each claim that matches none of its worker's engine processes.

@@ -242,17 +242,12 @@ fn feed_depth(state: &Expanded, key: &HolderKey, chain: &[BlockHash]) -> usize {
     }
 
     // Ignore the lane ID, because the only attention group that has appeared in events need not be the first.
-    let lane = feed
-        .lanes
-        .iter()
-        .find(|((keyspace, _), _)| *keyspace == key.keyspace);
-    let Some((_, blocks)) = lane else {
+    let mut lanes = feed.lanes.iter();
+    let Some((_, blocks)) = lanes.find(|((keyspace, _), _)| *keyspace == key.keyspace) else {
         return 0;
     };
-    chain
-        .iter()
-        .take_while(|block| blocks.contains(block))
-        .count()
+    let cached = chain.iter().take_while(|block| blocks.contains(block));
+    cached.count()
 }
 
 #[cfg(test)]

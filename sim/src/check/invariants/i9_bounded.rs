@@ -23,7 +23,7 @@ pub struct Bounds {
     log_bytes: usize,
     held_bytes: usize,
     replica_ids: usize,
-    tombstones: u64,
+    tombstones: usize,
 }
 
 impl Bounds {
@@ -36,7 +36,7 @@ impl Bounds {
             // Gateway logs and KV event feeds have separate limits, and each can overshoot by one frame.
             held_bytes: 2 * (sizes.held_bytes + FRAME_BYTES_MAX),
             replica_ids: sizes.replica_ids,
-            tombstones: sizes.tombstones as u64,
+            tombstones: sizes.tombstones,
         }
     }
 }
@@ -44,13 +44,10 @@ impl Bounds {
 /// Checks the number of frames that gateway `name` sent in one turn.
 #[must_use]
 pub fn check_turn(name: &str, frames: usize) -> Option<Violation> {
-    if frames <= TURN_FRAMES_MAX {
-        return None;
-    }
-
-    let message =
-        format!("{name}: one turn sent {frames} frames, but at most {TURN_FRAMES_MAX} are allowed");
-    Some(Violation::new("I9", message))
+    let message = format_args!(
+        "{name}: one turn sent {frames} frames, but at most {TURN_FRAMES_MAX} are allowed"
+    );
+    Violation::unless(frames <= TURN_FRAMES_MAX, "I9", message)
 }
 
 /// Reports each of the node's data structures that exceeds its bound.
@@ -64,37 +61,25 @@ pub fn check_node(
     bounds: &Bounds,
     untrimmed_bytes: usize,
 ) -> Vec<Violation> {
-    let measurements = [
-        (
-            "bytes of retained ops",
-            node.retained_bytes() as u64,
-            (bounds.log_bytes + untrimmed_bytes) as u64,
-        ),
-        (
-            "bytes of held ops",
-            node.held_bytes() as u64,
-            bounds.held_bytes as u64,
-        ),
-        (
-            "replica IDs in the vector",
-            node.vector().replica_ids().count() as u64,
-            bounds.replica_ids as u64,
-        ),
-        (
-            "tombstones",
-            node.replica().counts().removed,
-            bounds.tombstones,
-        ),
-    ];
-
-    let mut violations = Vec::new();
-    for (label, size, bound) in measurements {
+    let mut excesses = Vec::new();
+    let mut check = |label: &str, size: usize, bound: usize| {
         if size > bound {
-            let message = format!("{name}: {label}: {size}, but at most {bound} are allowed");
-            violations.push(Violation::new("I9", message));
+            excesses.push(format!("{label}: {size}, but at most {bound} are allowed"));
         }
-    }
-    violations
+    };
+
+    let log_bytes_max = bounds.log_bytes + untrimmed_bytes;
+    let replica_ids = node.vector().replica_ids().count();
+    let tombstones = node.replica().counts().removed as usize;
+    check(
+        "bytes of retained ops",
+        node.retained_bytes(),
+        log_bytes_max,
+    );
+    check("bytes of held ops", node.held_bytes(), bounds.held_bytes);
+    check("replica IDs in the vector", replica_ids, bounds.replica_ids);
+    check("tombstones", tombstones, bounds.tombstones);
+    Violation::for_each("I9", name, excesses)
 }
 
 #[cfg(test)]

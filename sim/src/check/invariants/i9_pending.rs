@@ -97,11 +97,9 @@ impl PeerPending {
             );
             return Some(Violation::new("I9", message));
         }
-        if !is_announced {
-            let message = format!("{name} has a pending set on {worker} that was never announced");
-            return Some(Violation::new("I6", message));
-        }
-        None
+
+        let message = format_args!("{name} has a pending set on {worker} that was never announced");
+        Violation::unless(is_announced, "I6", message)
     }
 
     /// Returns the peers that have at least one pending prompt.
@@ -153,13 +151,10 @@ impl PeerPending {
             actual.iter().eq(expected.get(&hash).into_iter().flatten())
         });
         let expects_pending = !expected.is_empty();
-        if lookups_match && snapshot.has_pending() == expects_pending {
-            return None;
-        }
-
+        let is_correct = lookups_match && snapshot.has_pending() == expects_pending;
         let message =
-            format!("{name}: the pending prompts in the index differ from those received");
-        Some(Violation::new("I8", message))
+            format_args!("{name}: the pending prompts in the index differ from those received");
+        Violation::unless(is_correct, "I8", message)
     }
 }
 

@@ -35,10 +35,12 @@ mod i9_bounded;
 mod i9_pending;
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use covey_crdt::digest::Digest;
 use covey_crdt::id::ReplicaId;
 use covey_crdt::replica::Expanded;
+use covey_crdt::worker::WorkerRecord;
 use covey_mesh::node::Node;
 use covey_mesh::status::Phase;
 
@@ -73,6 +75,11 @@ pub struct Violation {
 impl Violation {
     pub(crate) const fn new(invariant: &'static str, message: String) -> Self {
         Self { invariant, message }
+    }
+
+    /// Returns a violation unless the invariant `holds`. The message is only formatted for a violation.
+    fn unless(holds: bool, invariant: &'static str, message: fmt::Arguments<'_>) -> Option<Self> {
+        (!holds).then(|| Self::new(invariant, message.to_string()))
     }
 
     /// Returns one violation for each mismatch that was found in `subject`, which is usually a gateway's name.
@@ -126,4 +133,10 @@ pub fn check(nodes: &[NodeState], oracle: &Oracle, engines: &EngineStates<'_>) -
         found.extend(i7_stored::check(node, engines));
     }
     found
+}
+
+/// Returns whether an operator has labelled a worker's record, which is how drains and maintenance are stored.
+fn has_labels(record: &WorkerRecord) -> bool {
+    let meta = record.meta.as_ref();
+    meta.is_some_and(|meta| !meta.labels.is_empty())
 }

@@ -3,22 +3,16 @@
 //! The lower bound is that the state reflects every op that the vector counts. The upper bound is that it contains
 //! nothing that was never written.
 
-use std::collections::BTreeMap;
-
-use covey_crdt::id::{ReplicaId, WorkerId};
+use covey_crdt::id::WorkerId;
 use covey_crdt::replica::Expanded;
 use covey_crdt::timestamp::Watermark;
 
-use super::{Coverage, Oracle, holder_key};
+use super::{Coverage, Oracle, VersionVector, holder_key};
 
 impl Oracle {
     /// Describes each uncertain worker whose `state` is outside the bounds for the version vector `vector`.
     #[must_use]
-    pub fn out_of_bounds(
-        &self,
-        vector: &BTreeMap<ReplicaId, u64>,
-        state: &Expanded,
-    ) -> Vec<String> {
+    pub fn out_of_bounds(&self, vector: &VersionVector, state: &Expanded) -> Vec<String> {
         // If a process was cloned, later sequence numbers are ambiguous. Only require the ops from before the clone.
         let mut vector = vector.clone();
         for (replica_id, unambiguous_ops) in &self.copied {
@@ -38,7 +32,7 @@ impl Oracle {
     fn worker_out_of_bounds(
         &self,
         worker: &WorkerId,
-        vector: &BTreeMap<ReplicaId, u64>,
+        vector: &VersionVector,
         state: &Expanded,
     ) -> Option<String> {
         let history = self.history.get(worker)?;
@@ -47,7 +41,7 @@ impl Oracle {
 
         let incarnation = state.records.get(worker).map(|record| &record.incarnation);
         if has_lower_bound
-            && let Some((counted, _)) = history.newest(vector)
+            && let Some(counted) = history.newest(vector)
             && incarnation.is_none_or(|actual| actual < counted)
         {
             return Some(format!(
@@ -56,12 +50,11 @@ impl Oracle {
         }
 
         // A worker has one holder (a set of cached blocks) for each keyspace.
-        let ops = history.incarnation(incarnation?)?;
+        let ops = history.incarnations.get(incarnation?)?;
         let empty = (Watermark::LOWEST, Coverage::new());
-        ops.keyspaces().find_map(|keyspace| {
+        ops.holders.iter().find_map(|(keyspace, holder)| {
             let key = holder_key(worker, keyspace);
             let (watermark, blocks) = state.coverage.get(&key).unwrap_or(&empty);
-            let holder = ops.holder(keyspace)?;
 
             if let Some(block) = holder.find_phantom(&self.paths, blocks) {
                 return Some(format!("{worker} covers {block}"));

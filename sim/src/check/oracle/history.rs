@@ -15,13 +15,10 @@ use covey_crdt::op::Op;
 use covey_crdt::timestamp::{LruRank, Timestamp, Watermark};
 
 use super::paths::{PathNumber, Paths, ROOT};
-use super::{Coverage, holder_key};
+use super::{Coverage, VersionVector, holder_key};
 
 /// Identifies an op by its writer's replica ID and its sequence number.
 pub(super) type OpId = (ReplicaId, u64);
-
-/// The number of ops applied from each replica ID.
-pub(super) type VersionVector = BTreeMap<ReplicaId, u64>;
 
 /// Returns whether a replica with this version vector has applied the op.
 fn is_counted(vector: &VersionVector, (replica_id, seq): OpId) -> bool {
@@ -33,7 +30,7 @@ fn is_counted(vector: &VersionVector, (replica_id, seq): OpId) -> bool {
 /// Ops about one worker, by incarnation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    incarnations: BTreeMap<Incarnation, IncarnationHistory>,
+    pub(super) incarnations: BTreeMap<Incarnation, IncarnationHistory>,
 }
 
 /// Ops about one incarnation of a worker.
@@ -43,7 +40,7 @@ pub(super) struct IncarnationHistory {
     first_seqs: BTreeMap<ReplicaId, u64>,
     /// Every reported cache capacity, in tokens.
     capacities: Vec<(u64, OpId)>,
-    holders: BTreeMap<Arc<Keyspace>, HolderHistory>,
+    pub(super) holders: BTreeMap<Arc<Keyspace>, HolderHistory>,
 }
 
 /// Ops about one holder.
@@ -68,21 +65,12 @@ impl History {
     }
 
     /// Returns the newest incarnation for which `vector` counts at least one op.
-    pub(super) fn newest(
-        &self,
-        vector: &VersionVector,
-    ) -> Option<(&Incarnation, &IncarnationHistory)> {
-        self.incarnations.iter().rev().find(|(_, history)| {
-            history
-                .first_seqs
-                .iter()
-                .any(|(&replica_id, &seq)| is_counted(vector, (replica_id, seq)))
-        })
-    }
-
-    /// Returns the ops about an incarnation.
-    pub(super) fn incarnation(&self, incarnation: &Incarnation) -> Option<&IncarnationHistory> {
-        self.incarnations.get(incarnation)
+    pub(super) fn newest(&self, vector: &VersionVector) -> Option<&Incarnation> {
+        let (incarnation, _) = self.incarnations.iter().rfind(|(_, history)| {
+            let mut first_ops = history.first_seqs.iter();
+            first_ops.any(|(&replica_id, &seq)| is_counted(vector, (replica_id, seq)))
+        })?;
+        Some(incarnation)
     }
 }
 
@@ -98,10 +86,8 @@ impl IncarnationHistory {
                 let Some(tip) = paths.number(placement.tip.path) else {
                     return;
                 };
-                let holder = self
-                    .holders
-                    .entry(Arc::clone(&placement.keyspace))
-                    .or_default();
+                let keyspace = Arc::clone(&placement.keyspace);
+                let holder = self.holders.entry(keyspace).or_default();
                 let placements = holder.placements.entry(placement.timestamp).or_default();
                 placements.push((tip, op_id));
             }
@@ -131,22 +117,10 @@ impl IncarnationHistory {
         for (keyspace, holder) in &self.holders {
             let capacity_blocks = keyspace.capacity_blocks(capacity_tokens) as usize;
             let blocks = holder.coverage(vector, paths, capacity_blocks);
-            if blocks.is_empty() {
-                continue;
+            if !blocks.is_empty() {
+                coverage.insert(holder_key(worker, keyspace), blocks);
             }
-
-            coverage.insert(holder_key(worker, keyspace), blocks);
         }
-    }
-
-    /// Returns the ops about a holder.
-    pub(super) fn holder(&self, keyspace: &Arc<Keyspace>) -> Option<&HolderHistory> {
-        self.holders.get(keyspace)
-    }
-
-    /// Returns the keyspace of every holder that has ops.
-    pub(super) fn keyspaces(&self) -> impl Iterator<Item = &Arc<Keyspace>> {
-        self.holders.keys()
     }
 }
 
@@ -230,11 +204,9 @@ impl HolderHistory {
                 }
 
                 for (_, path) in paths.ancestors(tip) {
-                    if path.rank(timestamp) > watermark
-                        && blocks
-                            .get(&path.id)
-                            .is_none_or(|(recorded, _)| *recorded < timestamp)
-                    {
+                    let recorded = blocks.get(&path.id);
+                    let is_missing = recorded.is_none_or(|(used, _)| *used < timestamp);
+                    if is_missing && path.rank(timestamp) > watermark {
                         let (replica_id, seq) = op_id;
                         return Some(format!(
                             "{:?} at depth {} of op {seq} of {replica_id:?}",

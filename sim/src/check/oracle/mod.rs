@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use covey_crdt::change::HolderKey;
 use covey_crdt::hash::{BlockHash, PathId};
-use covey_crdt::id::{BootId, Incarnation, ReplicaId, WorkerId};
+use covey_crdt::id::{Incarnation, ReplicaId, WorkerId};
 use covey_crdt::keyspace::Keyspace;
 use covey_crdt::lane::LaneId;
 use covey_crdt::op::{Op, WorkerUpdate};
@@ -35,6 +35,9 @@ use paths::Paths;
 
 /// The blocks in one cache: the time of last use and the depth in the prompt, keyed by the prefix that the block ends.
 pub type Coverage = BTreeMap<PathId, (Timestamp, u32)>;
+
+/// The number of ops applied from each replica ID.
+pub type VersionVector = BTreeMap<ReplicaId, u64>;
 
 /// The sequence number recorded for a clone's ops. No vector reaches it, so a replica may have them but never has to.
 const NOT_COUNTED: u64 = u64::MAX;
@@ -81,7 +84,8 @@ pub struct Oracle {
     history: BTreeMap<WorkerId, History>,
     /// Incarnations of all feeds that were published.
     feeds: BTreeMap<WorkerId, BTreeSet<Incarnation>>,
-    paths: Paths,
+    /// The prompts that workers have accepted.
+    pub(super) paths: Paths,
     written: u64,
     expiries: ExpiryTracker,
 }
@@ -297,14 +301,9 @@ impl Oracle {
     }
 
     /// Returns the ops that a vector counts.
-    pub fn counted<'a>(
-        &'a self,
-        vector: &'a BTreeMap<ReplicaId, u64>,
-    ) -> impl Iterator<Item = &'a Op> {
-        let logs = vector.iter().filter_map(|(replica_id, seq)| {
-            Some((self.logs.get(&(*replica_id, ORIGINAL_PROCESS))?, *seq))
-        });
-        logs.flat_map(|(log, seq)| log.ops.iter().take(seq as usize))
+    pub fn counted<'a>(&'a self, vector: &'a VersionVector) -> impl Iterator<Item = &'a Op> {
+        let entries = vector.iter();
+        entries.flat_map(|(replica_id, seq)| self.log(*replica_id).iter().take(*seq as usize))
     }
 
     /// Returns all ops.
@@ -312,31 +311,10 @@ impl Oracle {
         self.logs.values().flat_map(|log| &log.ops)
     }
 
-    /// Returns the prefix that is one block shorter than `path`, or `None` if no worker accepted `path`.
-    #[must_use]
-    pub fn parent(&self, path: PathId) -> Option<PathId> {
-        self.paths.parent(path)
-    }
-
     /// Returns the hash of the last block in `path`.
     #[must_use]
     pub fn block(&self, path: PathId) -> Option<BlockHash> {
         self.paths.block(path)
-    }
-
-    /// Returns whether this incarnation of `worker` accepted a prompt that starts with `path`.
-    #[must_use]
-    pub fn was_accepted(&self, worker: &WorkerId, incarnation: &Incarnation, path: PathId) -> bool {
-        self.paths.was_accepted(worker, incarnation, path)
-    }
-
-    /// Returns whether the engine process with this boot ID accepted `path`, in any incarnation of `worker`.
-    #[must_use]
-    pub fn was_accepted_by(&self, worker: &WorkerId, boot_id: &BootId, path: PathId) -> bool {
-        let mut incarnations = self.paths.incarnations(worker);
-        incarnations.any(|incarnation| {
-            incarnation.boot_id == *boot_id && self.was_accepted(worker, incarnation, path)
-        })
     }
 
     /// Predicts the incarnations and the coverage of a replica that has applied exactly the ops in `vector`. Uncertain
@@ -347,7 +325,7 @@ impl Oracle {
     #[must_use]
     pub fn expected_state(
         &self,
-        vector: &BTreeMap<ReplicaId, u64>,
+        vector: &VersionVector,
         feeds: &BTreeMap<WorkerId, Incarnation>,
     ) -> (
         BTreeMap<WorkerId, Incarnation>,
@@ -360,7 +338,7 @@ impl Oracle {
             if !self.is_certain(worker) {
                 continue;
             }
-            let Some((from_ops, _)) = history.newest(vector) else {
+            let Some(from_ops) = history.newest(vector) else {
                 continue;
             };
 
@@ -371,7 +349,7 @@ impl Oracle {
             incarnations.insert(worker.clone(), incarnation.clone());
 
             if !from_ops.is_removed()
-                && let Some(ops) = history.incarnation(incarnation)
+                && let Some(ops) = history.incarnations.get(incarnation)
             {
                 ops.collect_coverage(worker, vector, &self.paths, &mut coverage);
             }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use covey_crdt::hash::{BlockHash, PathId};
-use covey_crdt::id::{Incarnation, WorkerId};
+use covey_crdt::id::{BootId, Incarnation, WorkerId};
 use covey_crdt::timestamp::{LruRank, Timestamp};
 
 /// A path's index in [`Paths`].
@@ -34,7 +34,7 @@ impl Path {
 
 /// The prefix tree. The hash map is never iterated, so its order cannot affect determinism.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Paths {
+pub(crate) struct Paths {
     numbers: HashMap<PathId, PathNumber>,
     paths: Vec<Path>,
     /// The paths that each incarnation accepted.
@@ -92,7 +92,7 @@ impl Paths {
     }
 
     /// Returns the path that is one block shorter, or `None` if `path` is unknown.
-    pub(super) fn parent(&self, path: PathId) -> Option<PathId> {
+    pub(crate) fn parent(&self, path: PathId) -> Option<PathId> {
         let parent = self.get(self.number(path)?).parent;
         Some(if parent == ROOT {
             PathId::ROOT
@@ -106,16 +106,21 @@ impl Paths {
         Some(self.get(self.number(path)?).block)
     }
 
-    /// Returns the incarnations of `worker` that accepted any prompt.
-    pub(super) fn incarnations(&self, worker: &WorkerId) -> impl Iterator<Item = &Incarnation> {
-        self.accepted
-            .get(worker)
-            .into_iter()
-            .flat_map(BTreeMap::keys)
+    /// Returns whether the engine process with this boot ID accepted `path`, in any incarnation of `worker`.
+    pub(crate) fn was_accepted_by(
+        &self,
+        worker: &WorkerId,
+        boot_id: &BootId,
+        path: PathId,
+    ) -> bool {
+        let mut incarnations = self.accepted.get(worker).into_iter().flatten();
+        incarnations.any(|(incarnation, _)| {
+            incarnation.boot_id == *boot_id && self.was_accepted(worker, incarnation, path)
+        })
     }
 
     /// Returns whether this incarnation of `worker` accepted a prompt that starts with `path`.
-    pub(super) fn was_accepted(
+    pub(crate) fn was_accepted(
         &self,
         worker: &WorkerId,
         incarnation: &Incarnation,

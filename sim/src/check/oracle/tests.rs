@@ -219,13 +219,13 @@ fn bounds_accept_uncounted_ops_and_find_missing_and_invented_blocks() {
     let more: BTreeMap<ReplicaId, u64> = (1..=3)
         .map(|replica_id| (ReplicaId(replica_id), 9))
         .collect();
-    let (incarnation, ops) = history.newest(&vector).expect("ops");
+    let incarnation = history.newest(&vector).expect("ops");
     assert_eq!(
-        history.newest(&more).expect("ops").0,
+        history.newest(&more).expect("ops"),
         incarnation,
         "the seed is chosen for this"
     );
-    let holder = ops.holder(&keyspace()).expect("placements");
+    let holder = &history.incarnations[incarnation].holders[&keyspace()];
     let (_, mut coverage) = made.oracle.expected_state(&more, &BTreeMap::new());
     let blocks = coverage.pop_first().expect("a holder").1;
     let lowest = blocks
