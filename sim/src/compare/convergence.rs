@@ -6,7 +6,7 @@
 //! phase, which has no load, the replicas must be identical.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::ops::Range;
 
 use covey_crdt::id::{ReplicaId, WorkerId};
 use covey_crdt::stored::StoredKey;
@@ -18,6 +18,9 @@ use crate::world::World;
 /// The measurement for one fault.
 #[derive(Debug)]
 pub(super) struct Convergence {
+    /// When the fault is scheduled. Empty for the end of the load.
+    pub(super) during_us: Range<u64>,
+    /// When the fault really ended.
     end_us: u64,
     /// Whether the fault is a restart that may still be under way at `end_us`.
     awaits_shutdowns: bool,
@@ -29,21 +32,28 @@ pub(super) struct Convergence {
 }
 
 /// Why the mesh has not converged.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(super) enum Obstacle {
+    #[error("the run ended early")]
     RunEnded,
+    #[error("some gateways are not running")]
     NotRunning,
+    #[error("gw-{0} and gw-{1} are not connected")]
     Disconnected(usize, usize),
+    #[error("gw-{0} and gw-{1} are not connected (their round trip exceeds the handshake timeout)")]
     TooFarApart(usize, usize),
+    #[error("gw-{0} is still copying state from a peer")]
     Repairing(usize),
+    #[error("some gateways still lack updates")]
     MissingUpdates,
 }
 
 impl Convergence {
-    /// Creates the measurement for a fault that ends at this virtual time.
-    pub(super) const fn new(end_us: u64) -> Self {
+    /// Creates the measurement for a fault during these virtual times.
+    pub(super) const fn new(during_us: Range<u64>) -> Self {
         Self {
-            end_us,
+            end_us: during_us.end,
+            during_us,
             awaits_shutdowns: false,
             target: None,
             time_s: Err(Obstacle::RunEnded),
@@ -51,11 +61,10 @@ impl Convergence {
         }
     }
 
-    /// Creates the measurement for a restart that ends at this virtual time, or later if gateways are still shutting down.
-    pub(super) const fn after_shutdowns(end_us: u64) -> Self {
-        let mut convergence = Self::new(end_us);
-        convergence.awaits_shutdowns = true;
-        convergence
+    /// Starts over for a restart that ends at this virtual time, or later if gateways are still shutting down.
+    pub(super) fn extend_restart(&mut self, end_us: u64) {
+        *self = Self::new(self.during_us.start..end_us);
+        self.awaits_shutdowns = true;
     }
 
     /// Records that some link has had no spare bandwidth for `elapsed_us` before `now_us`.
@@ -84,7 +93,8 @@ impl Convergence {
     }
 
     fn check(&mut self, world: &World) -> Result<(), Obstacle> {
-        let (hosts, links) = (&world.mesh.hosts, &world.mesh.links);
+        let hosts = &world.mesh.hosts;
+        let links = &world.mesh.links;
         let (gateways, nodes): (Vec<usize>, Vec<&Node>) = world
             .running()
             .filter(|(gateway, ..)| world.plan().defect(*gateway).is_none())
@@ -126,26 +136,6 @@ impl Convergence {
             return Err(Obstacle::MissingUpdates);
         }
         Ok(())
-    }
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::RunEnded => write!(f, "the run ended early"),
-            Self::NotRunning => write!(f, "some gateways are not running"),
-            Self::TooFarApart(one, other) => write!(
-                f,
-                "gw-{one} and gw-{other} are not connected (their round trip exceeds the handshake timeout)"
-            ),
-            Self::Disconnected(one, other) => {
-                write!(f, "gw-{one} and gw-{other} are not connected")
-            }
-            Self::Repairing(gateway) => {
-                write!(f, "gw-{gateway} is still copying state from a peer")
-            }
-            Self::MissingUpdates => write!(f, "some gateways still lack updates"),
-        }
     }
 }
 

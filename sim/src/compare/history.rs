@@ -11,7 +11,7 @@ use std::ops::Range;
 use covey_router::Slo;
 
 use super::EngineMetrics;
-use super::results::{Unsettled, meets_slo};
+use super::results::{Unsettled, cache_hit_rate, fraction_of_prompt_tokens, meets_slo};
 use super::statistics::ratio;
 use crate::scenario::{Plan, WorkerGroup, WorkerRole};
 use crate::workload::{Arrivals, Traffic};
@@ -92,10 +92,11 @@ impl History {
         elapsed_s >= WARMUP_S.start && elapsed_s.is_multiple_of(5 << doublings)
     }
 
-    /// Returns [`Self::is_slo_unreachable`] for each workload.
-    pub(super) fn slo_unreachable(&self, served: &[Served], slo: &Slo) -> Vec<bool> {
+    /// Returns the workloads for which [`Self::is_slo_unreachable`] holds.
+    pub(super) fn slo_unreachable(&self, served: &[Served], slo: &Slo) -> Vec<&Traffic> {
         (0..self.traffic.len())
-            .map(|workload| self.is_slo_unreachable(workload, served, slo))
+            .filter(|workload| self.is_slo_unreachable(*workload, served, slo))
+            .map(|workload| &self.traffic[workload])
             .collect()
     }
 
@@ -215,7 +216,7 @@ impl History {
         }
 
         // Until a cache starts evicting, the only misses that time can remove are those on shared prefixes.
-        let possible_gain = fraction_of_prompt_tokens(recent, |request| {
+        let possible_gain = fraction_of_prompt_tokens(recent.iter().copied(), |request| {
             request.shared_tokens.saturating_sub(request.cached_tokens)
         });
         let waited_for_evictions = computed_tokens >= FILL_FACTOR * gpu_capacity
@@ -338,24 +339,10 @@ fn arrivals_in<'a>(
         .collect()
 }
 
-/// Divides the sum of `tokens` by the sum of prompt tokens, over the requests that produced a first token.
-fn fraction_of_prompt_tokens(requests: &[&Served], tokens: impl Fn(&Served) -> u32) -> Option<f64> {
-    let mut selected_tokens = 0.0;
-    let mut prompt_tokens = 0.0;
-    for request in requests {
-        if request.first_token_us.is_some() {
-            selected_tokens += f64::from(tokens(request));
-            prompt_tokens += f64::from(request.prompt_tokens);
-        }
-    }
-    ratio(selected_tokens, prompt_tokens)
-}
-
 /// Returns whether the cache hit rate differs significantly between the first and second half of the requests.
 fn is_hit_rate_drifting(requests: &[&Served]) -> bool {
     let (early, late) = requests.split_at(requests.len() / 2);
-    let hit_rates =
-        [early, late].map(|half| fraction_of_prompt_tokens(half, |request| request.cached_tokens));
+    let hit_rates = [early, late].map(|half| cache_hit_rate(half.iter().copied()));
     let [Some(early_rate), Some(late_rate)] = hit_rates else {
         return false;
     };

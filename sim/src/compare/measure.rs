@@ -25,6 +25,7 @@ use super::results::{
 };
 use super::simulation::{Simulation, TICK_US, next_tick_us};
 use super::{CheckResults, ScalingResults};
+use crate::check::invariants::Violation;
 use crate::check::trace::Collector;
 use crate::scenario::Plan;
 use crate::scenario::file::{FAULT_RECOVERY_MS, FaultWindow, START_MS, Scenario, to_file_seconds};
@@ -56,11 +57,8 @@ const BYTES_PER_LOG_BYTE: u64 = 6;
 
 /// A run stopped early because it violated an invariant. This is a bug in Covey or in the simulator.
 #[derive(Debug, thiserror::Error)]
-#[error("{invariant} is violated: {details}")]
-pub struct InvariantError {
-    invariant: String,
-    details: String,
-}
+#[error("{} is violated: {}", .0.invariant, .0.message)]
+pub struct InvariantError(Violation);
 
 /// A simulation that has finished its warm-up.
 pub(super) struct Run<'a> {
@@ -81,14 +79,14 @@ pub(super) struct Run<'a> {
 impl<'a> Run<'a> {
     /// Simulates the warm-up, calling `on_tick` every 10 virtual milliseconds.
     ///
-    /// During an automatic warm-up, `should_abort` periodically receives one flag per workload, which is set if that
-    /// workload has no hope of meeting the SLO. Returns `None` if the callback aborts the run.
+    /// During an automatic warm-up, `should_abort` periodically receives the workloads that have no hope
+    /// of meeting the SLO. Returns `None` if the callback aborts the run.
     pub(super) fn warm_up(
         scenario: &'a Scenario,
         plan: Plan,
         options: RunOptions,
         on_tick: &mut dyn FnMut(&World),
-        should_abort: &dyn Fn(&[bool]) -> bool,
+        should_abort: &dyn Fn(&[&Traffic]) -> bool,
     ) -> Option<Self> {
         let is_automatic = scenario.has_automatic_warmup;
         let mut history = History::new(&plan);
@@ -154,16 +152,15 @@ impl<'a> Run<'a> {
         self.await_convergence(on_tick);
         self.require_no_violation()?;
         if let Some(observer) = &self.mesh {
-            for (index, fault) in results.faults.iter_mut().enumerate() {
-                fault.converge_s = observer.converge_s(index);
-                fault.bandwidth_bound_s = observer.bandwidth_bound_s(index);
+            for (fault, convergence) in results.faults.iter_mut().zip(&observer.faults) {
+                fault.converge_s = convergence.time_s.ok();
+                fault.bandwidth_bound_s = convergence.bandwidth_bound_us as f64 / 1e6;
             }
             results.mesh = observer.results(&self.simulation.world);
+
+            let mesh = results.mesh.as_ref();
             results.gateway = Some(GatewayCost {
-                sent_bytes_per_s: results
-                    .mesh
-                    .as_ref()
-                    .map_or(0.0, |mesh| mesh.whole.bytes_per_s),
+                sent_bytes_per_s: mesh.map_or(0.0, |mesh| mesh.whole.bytes_per_s),
                 memory_estimate_bytes: self.peak_memory_bytes as f64,
             });
         }
@@ -251,10 +248,7 @@ impl<'a> Run<'a> {
     fn require_no_violation(&self) -> Result<(), InvariantError> {
         match self.world().timeline.violations.first() {
             None => Ok(()),
-            Some(violation) => Err(InvariantError {
-                invariant: violation.invariant.to_string(),
-                details: violation.message.clone(),
-            }),
+            Some(violation) => Err(InvariantError(violation.clone())),
         }
     }
 
@@ -282,17 +276,13 @@ impl<'a> Run<'a> {
         let plan = self.world().plan();
         let whole = self.whole_period(None);
 
-        let first_fault_us = self
+        let starts_us = self
             .faults
             .iter()
-            .map(|fault| fault.during_ms.start * 1_000)
-            .min();
-        let before_faults_us = self.measured_us.start..first_fault_us.unwrap_or(u64::MAX);
-        let after_faults_us = if self.faults.is_empty() {
-            None
-        } else {
-            self.tail_us()
-        };
+            .map(|fault| fault.during_ms.start * 1_000);
+        let before_faults_us = self.measured_us.start..starts_us.min().unwrap_or(u64::MAX);
+        let after_faults_us = self.tail_us().filter(|_| !self.faults.is_empty());
+        let is_warmup = |request: &Served| request.arrived_us < self.measured_us.start;
 
         let mut groups = Vec::new();
         for (index, group) in plan.groups().into_iter().enumerate() {
@@ -323,11 +313,7 @@ impl<'a> Run<'a> {
                 .collect(),
             groups,
             warmup_s: to_file_seconds(self.measured_us.start / 1_000),
-            warmup_requests: self
-                .world()
-                .served()
-                .partition_point(|request| request.arrived_us < self.measured_us.start)
-                as f64,
+            warmup_requests: self.world().served().partition_point(is_warmup) as f64,
             measured_s: (self.measured_us.end - self.measured_us.start) as f64 / 1e6,
             over_time: self.time_series(whole.requests as usize),
             autoscaling: self.scaling_results(),
@@ -436,10 +422,8 @@ impl<'a> Run<'a> {
         for bucket in 0..buckets {
             let window_us = boundary_us(bucket)..boundary_us(bucket + 1);
             let midpoint_ms = window_us.start.midpoint(window_us.end) / 1_000 - self.shift_ms;
-            series.push((
-                to_file_seconds(midpoint_ms),
-                self.period(&[window_us], None),
-            ));
+            let period = self.period(&[window_us], None);
+            series.push((to_file_seconds(midpoint_ms), period));
         }
         series
     }
@@ -481,7 +465,6 @@ impl<'a> Run<'a> {
         cache_hit_rate(self.world().served().iter().filter(|request| {
             window_us.contains(&request.arrived_us)
                 && fault.stops.contains(&Process::Gateway(request.gateway))
-                && request.first_token_us.is_some()
                 && !request.has_failed()
         }))
     }
@@ -571,11 +554,8 @@ pub fn measure(
 ) -> Result<Results, InvariantError> {
     let options = run_options(scenario, &plan);
     if scenario.is_protocol_test {
-        return Ok(measure_protocol_test(
-            scenario,
-            World::new(plan, options),
-            on_tick,
-        ));
+        let world = World::new(plan, options);
+        return Ok(measure_protocol_test(scenario, world, on_tick));
     }
 
     Run::warm_up(scenario, plan, options, &mut on_tick, &|_| false)

@@ -15,9 +15,10 @@ const INTERVALS_MAX: usize = 400;
 /// The mesh's measurements so far.
 pub(super) struct MeshObserver {
     start_us: u64,
-    faults: Vec<(Range<u64>, Convergence)>,
-    /// The end of the measurement window and the convergence after it, once the window has ended.
-    end: Option<(u64, Convergence)>,
+    /// The convergence after each fault, in file order.
+    pub(super) faults: Vec<Convergence>,
+    /// The convergence after the measurement window, once the window has ended.
+    end: Option<Convergence>,
     /// The starts and ends of periods that have not been reached yet.
     upcoming_us: BTreeSet<u64>,
     /// The starts and ends of periods that have been reached, by their scheduled time.
@@ -47,10 +48,7 @@ impl MeshObserver {
         let fault_times_us = faults_us.iter().flat_map(|fault| [fault.start, fault.end]);
         Self {
             start_us,
-            faults: faults_us
-                .iter()
-                .map(|fault| (fault.clone(), Convergence::new(fault.end)))
-                .collect(),
+            faults: faults_us.iter().cloned().map(Convergence::new).collect(),
             end: None,
             upcoming_us: fault_times_us.chain([start_us]).collect(),
             boundaries: BTreeMap::new(),
@@ -71,18 +69,15 @@ impl MeshObserver {
             return;
         }
         if self.end.is_none() && now_us >= end_us {
-            self.end = Some((end_us, Convergence::new(end_us)));
+            self.end = Some(Convergence::new(end_us..end_us));
             self.upcoming_us.insert(end_us);
         }
 
         self.observe_congestion(world);
         for scheduled_us in self.upcoming_us.extract_if(..=now_us, |_| true) {
             propagation.start_interval(now_us);
-            if self
-                .faults
-                .iter()
-                .any(|(fault, _)| fault.start == scheduled_us)
-            {
+            let mut faults = self.faults.iter();
+            if faults.any(|fault| fault.during_us.start == scheduled_us) {
                 propagation.start_faults(now_us);
             }
 
@@ -93,10 +88,7 @@ impl MeshObserver {
             };
             self.boundaries.insert(scheduled_us, boundary);
         }
-        for (_, convergence) in &mut self.faults {
-            convergence.observe(world);
-        }
-        if let Some((_, convergence)) = &mut self.end {
+        for convergence in self.faults.iter_mut().chain(&mut self.end) {
             convergence.observe(world);
         }
 
@@ -122,20 +114,18 @@ impl MeshObserver {
             Congestion::CatchingUp => self.catching_up_us += elapsed_us,
             Congestion::Saturated => self.saturated_us += elapsed_us,
         }
-        for (_, convergence) in &mut self.faults {
+        for convergence in &mut self.faults {
             convergence.record_full_link(world.now_us(), elapsed_us);
         }
     }
 
     /// Moves the end of a late restart, which must not have been observed yet.
     pub(super) fn extend_fault(&mut self, index: usize, end_us: u64) {
-        let (fault, convergence) = &mut self.faults[index];
-        fault.end = end_us;
-        *convergence = Convergence::after_shutdowns(end_us);
+        self.faults[index].extend_restart(end_us);
 
         let faults = self.faults.iter();
         self.upcoming_us = faults
-            .flat_map(|(fault, _)| [fault.start, fault.end])
+            .flat_map(|fault| [fault.during_us.start, fault.during_us.end])
             .chain([self.start_us])
             .filter(|at_us| !self.boundaries.contains_key(at_us))
             .collect();
@@ -147,23 +137,7 @@ impl MeshObserver {
     }
 
     fn convergences(&self) -> impl Iterator<Item = &Convergence> {
-        let at_end = self.end.iter().map(|(_, convergence)| convergence);
-        self.faults
-            .iter()
-            .map(|(_, convergence)| convergence)
-            .chain(at_end)
-    }
-
-    /// Returns the seconds that the mesh took to converge after a fault, or `None` if it did not.
-    pub(super) fn converge_s(&self, fault: usize) -> Option<f64> {
-        let (_, convergence) = &self.faults[fault];
-        convergence.time_s.ok()
-    }
-
-    /// Returns for how many seconds the bandwidth limited the convergence after a fault.
-    pub(super) fn bandwidth_bound_s(&self, fault: usize) -> f64 {
-        let (_, convergence) = &self.faults[fault];
-        convergence.bandwidth_bound_us as f64 / 1e6
+        self.faults.iter().chain(&self.end)
     }
 
     fn sample(&mut self, world: &World, propagation: &mut Propagation) {
@@ -207,12 +181,11 @@ impl MeshObserver {
 
         let propagation = world.mesh.meter.propagation.as_ref()?;
         let period = |window_us: &Range<u64>| self.period(world, propagation, window_us);
-        let (end_us, at_end) = self.end.as_ref()?;
-        let first_fault_us = self
-            .faults
-            .iter()
-            .map(|(fault, _)| fault.start)
-            .fold(*end_us, u64::min);
+        let at_end = self.end.as_ref()?;
+        let end_us = at_end.during_us.end;
+        let faults_us = self.faults.iter().map(|fault| &fault.during_us);
+        let starts_us = faults_us.clone().map(|fault| fault.start);
+        let first_fault_us = starts_us.fold(end_us, u64::min);
 
         // A protocol test ends once I10 holds, which can be between two observations.
         let checked_s = world.outcome().converged_ms.map(|ms| ms as f64 / 1e3);
@@ -227,13 +200,13 @@ impl MeshObserver {
             .unwrap_or_else(|| world.wire_bytes().total());
 
         Some(MeshResults {
-            whole: period(&(self.start_us..*end_us)),
+            whole: period(&(self.start_us..end_us)),
             before_faults: period(&(self.start_us..first_fault_us)),
-            faults: self.faults.iter().map(|(fault, _)| period(fault)).collect(),
+            faults: faults_us.map(period).collect(),
             has_converged: obstacle.is_none(),
             divergence: obstacle.map(|obstacle| obstacle.to_string()),
             converge_s: at_end.time_s.ok().or(checked_s),
-            heal_bytes: final_bytes - self.boundaries[end_us].sent.total(),
+            heal_bytes: final_bytes - self.boundaries[&end_us].sent.total(),
             bandwidth_bound_s: self.catching_up_us as f64 / 1e6,
             ready_s: world.outcome().replication.ready_ms as f64 / 1e3,
             over_time: self.samples.clone(),

@@ -245,14 +245,6 @@ impl Sample<'_> {
             .iter()
             .filter(move |task| task.outcome == outcome)
     }
-
-    fn turns_per_min(&self) -> Option<f64> {
-        let turns = self
-            .completed
-            .iter()
-            .filter(|request| request.role != RequestRole::SideCall);
-        ratio(turns.count() as f64, self.seconds / 60.0)
-    }
 }
 
 /// Metrics for part of a run. Counts can be fractional in a mean. A metric is `None` if no request contributes to it.
@@ -337,6 +329,7 @@ impl Period {
     /// Computes the metrics for a sample of requests. `workers` is the fleet size.
     pub(super) fn new(sample: &Sample<'_>, slo: &Slo, workers: usize) -> Self {
         let requests = || sample.requests.iter().copied();
+        let completed = || sample.completed.iter();
         // TTFT and cache metrics exclude failed requests, whose first token may predate this period.
         let not_failed = || requests().filter(|request| !request.has_failed());
         let prefilled = || not_failed().filter(|request| request.first_token_us.is_some());
@@ -355,9 +348,8 @@ impl Period {
 
         let request_count = sample.requests.len() as f64;
         let within_slo = requests().filter(|request| meets_slo(request, slo)).count() as f64;
-        let output_tokens: u64 = sample
-            .completed
-            .iter()
+        let turns = completed().filter(|request| request.role != RequestRole::SideCall);
+        let output_tokens: u64 = completed()
             .map(|request| u64::from(request.output_tokens) * u64::from(request.sequences))
             .sum();
 
@@ -391,7 +383,7 @@ impl Period {
             tasks_finished: sample.tasks_with(TaskOutcome::Finished).count() as f64,
             tasks_abandoned: sample.tasks_with(TaskOutcome::Abandoned).count() as f64,
             tasks_turned_away: sample.tasks_with(TaskOutcome::TurnedAway).count() as f64,
-            turns_per_min: sample.turns_per_min(),
+            turns_per_min: ratio(turns.count() as f64, sample.seconds / 60.0),
             tpot_median_s: percentile(&tpots_s, 50),
             tpot_mean_s: mean(tpots_s.iter().copied()),
             tpot_p99_s: percentile(&tpots_s, 99),
@@ -541,13 +533,21 @@ fn tpot_us(request: &Served) -> Option<u64> {
 }
 
 pub(super) fn cache_hit_rate<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {
-    let mut cached_tokens = 0.0;
+    fraction_of_prompt_tokens(requests, |request| request.cached_tokens)
+}
+
+/// Divides the sum of `tokens` by the sum of prompt tokens, over the requests that produced a first token.
+pub(super) fn fraction_of_prompt_tokens<'a>(
+    requests: impl Iterator<Item = &'a Served>,
+    tokens: impl Fn(&Served) -> u32,
+) -> Option<f64> {
+    let mut selected_tokens = 0.0;
     let mut prompt_tokens = 0.0;
-    for request in requests {
-        cached_tokens += f64::from(request.cached_tokens);
+    for request in requests.filter(|request| request.first_token_us.is_some()) {
+        selected_tokens += f64::from(tokens(request));
         prompt_tokens += f64::from(request.prompt_tokens);
     }
-    ratio(cached_tokens, prompt_tokens)
+    ratio(selected_tokens, prompt_tokens)
 }
 
 fn same_worker_ratio<'a>(requests: impl Iterator<Item = &'a Served>) -> Option<f64> {

@@ -11,7 +11,7 @@ pub(super) struct Search {
     /// The highest level that failed.
     failed: Option<i64>,
     /// The lowest level that passed.
-    passed: Option<i64>,
+    pub(super) passed: Option<i64>,
 }
 
 impl Search {
@@ -58,11 +58,6 @@ impl Search {
         }
     }
 
-    /// Returns the lowest level that passed.
-    pub(super) const fn passed(&self) -> Option<i64> {
-        self.passed
-    }
-
     /// Returns the next level to test. A complete search returns its result, or the highest level if none passed.
     pub(super) fn level(&self) -> i64 {
         self.next().or(self.passed).unwrap_or(*self.levels.end())
@@ -82,7 +77,7 @@ mod tests {
                 search.record(level >= threshold);
                 tests += 1;
             }
-            assert_eq!(search.passed(), (threshold <= 20).then_some(threshold));
+            assert_eq!(search.passed, (threshold <= 20).then_some(threshold));
             assert!(tests <= if guess == threshold { 2 } else { 11 });
         }
     }

@@ -165,10 +165,6 @@ struct Dimension {
     configured_level: i64,
 }
 
-/// One method's memoized runs. A key has one level per dimension, and a value has one result per seed. `None` marks a
-/// run that was aborted because it had no hope of meeting the SLO.
-type RunCache = BTreeMap<Vec<i64>, Vec<Option<Results>>>;
-
 /// The inputs that the searches for all methods share.
 #[derive(Clone)]
 struct Sizer<'a> {
@@ -178,6 +174,15 @@ struct Sizer<'a> {
     /// The change to the engines in a sensitivity analysis.
     variation: Option<Variation>,
     on_run: &'a (dyn Fn(Method, &Scenario) + Sync),
+}
+
+/// One method's search, which memoizes its runs.
+struct MethodSearch<'a> {
+    sizer: &'a Sizer<'a>,
+    method: Method,
+    /// A key has one level per dimension, and a value has one result per seed. `None` marks a run that was aborted
+    /// because it had no hope of meeting the SLO.
+    cache: BTreeMap<Vec<i64>, Vec<Option<Results>>>,
 }
 
 /// Runs a capacity search for each method in a scenario file. `on_run` is called whenever a trial run starts.
@@ -349,45 +354,37 @@ impl<'a> Sizer<'a> {
         })
     }
 
+    fn search(&self, method: Method) -> MethodSearch<'_> {
+        MethodSearch {
+            sizer: self,
+            method,
+            cache: BTreeMap::new(),
+        }
+    }
+
     /// Estimates the levels that a method needs, using one seed and starting from the configured values.
     fn initial_guess(&self, method: Method) -> Result<Vec<i64>, SizingError> {
-        let configured: Vec<_> = self
-            .dimensions
-            .iter()
+        let dimensions = self.dimensions.iter();
+        let configured: Vec<_> = dimensions
             .map(|dimension| dimension.configured_level)
             .collect();
         let mut searches = self.start_searches(&configured, CONFIGURED_GUESS_ERROR);
-        self.complete_searches(method, &mut RunCache::new(), &mut searches, 1)?;
+        self.search(method).complete(&mut searches, 1)?;
         Ok(current_levels(&searches))
     }
 
     /// Finds the levels that one method needs, and assembles its report.
     fn size(&self, method: Method, guess: &[i64]) -> Result<Sizing, SizingError> {
-        let mut cache = RunCache::new();
-        let searches = self.refine_guess(method, &mut cache, guess, BASELINE_GUESS_ERROR)?;
-        let levels = current_levels(&searches);
-        let one_fewer = self.verdict_with_one_fewer(method, &mut cache, &levels)?;
+        let mut search = self.search(method);
+        let searches = search.refine_guess(guess, BASELINE_GUESS_ERROR)?;
+        let one_fewer = search.verdict_with_one_fewer(current_levels(&searches))?;
 
-        let scenario = self.scenario_at(&levels)?;
-        let known_runs = cache.get(&levels).map_or(&[][..], Vec::as_slice);
-        let results = self.final_results(method, &scenario, known_runs)?;
-        if results.mean.whole.requests == 0.0 && !self.dimensions[0].is_load() {
+        let mut sizing = search.report(&searches)?;
+        if sizing.results.mean.whole.requests == 0.0 && !self.dimensions[0].is_load() {
             return Err(SizingError::NoRequests);
         }
-
-        Ok(Sizing {
-            is_met: searches.iter().all(|search| search.passed().is_some())
-                && self.fixed_pools_meet_slo(&results.mean),
-            workers: scenario.plan.workers,
-            gpus: count_gpus(&scenario),
-            load: self.load_at(&levels),
-            one_fewer,
-            trials: self.trials(&cache, &searches),
-            sensitivity: Sensitivity::default(),
-            results,
-            scenario,
-            levels,
-        })
+        sizing.one_fewer = one_fewer;
+        Ok(sizing)
     }
 
     /// Returns whether the workloads on pools that were not resized meet the SLO.
@@ -401,149 +398,12 @@ impl<'a> Sizer<'a> {
         })
     }
 
-    /// Searches from `guess` with one seed, then with all seeds. Returns the completed search for each dimension.
-    fn refine_guess(
-        &self,
-        method: Method,
-        cache: &mut RunCache,
-        guess: &[i64],
-        relative_error: f64,
-    ) -> Result<Vec<Search>, SizingError> {
-        let mut rough = self.start_searches(guess, relative_error);
-        self.complete_searches(method, cache, &mut rough, 1)?;
-
-        let seeds = self.scenario.seeds;
-        let mut searches = self.start_searches(&current_levels(&rough), 0.0);
-        self.complete_searches(method, cache, &mut searches, seeds)?;
-
-        // Pools share one warm-up, so a size that passed earlier can fail alongside the other pools' final sizes.
-        // Retest the combination until no pool has to grow.
-        loop {
-            let previous_levels = current_levels(&searches);
-            searches = searches.iter().map(Search::upwards).collect();
-            self.complete_searches(method, cache, &mut searches, seeds)?;
-            if current_levels(&searches) == previous_levels {
-                return Ok(searches);
-            }
-        }
-    }
-
     fn start_searches(&self, guess: &[i64], relative_error: f64) -> Vec<Search> {
         self.dimensions
             .iter()
             .zip(guess)
             .map(|(dimension, level)| dimension.start_search(*level, relative_error))
             .collect()
-    }
-
-    /// Advances the searches for all dimensions in lockstep until each one is complete.
-    fn complete_searches(
-        &self,
-        method: Method,
-        cache: &mut RunCache,
-        searches: &mut [Search],
-        seeds: u64,
-    ) -> Result<(), SizingError> {
-        while searches.iter().any(|search| search.next().is_some()) {
-            let runs = self.simulate(method, cache, &current_levels(searches), seeds)?;
-            for (dimension, search) in self.dimensions.iter().zip(searches.iter_mut()) {
-                search.record(self.slo_verdict(dimension, runs) == SloVerdict::Meets);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns complete results for every seed. Runs that are missing from `known_runs` or were aborted are simulated
-    /// in full.
-    fn final_results(
-        &self,
-        method: Method,
-        scenario: &Scenario,
-        known_runs: &[Option<Results>],
-    ) -> Result<MethodResults, InvariantError> {
-        let runs = (0..self.scenario.seeds).into_par_iter().map(|seed_index| {
-            let plan = scenario.plan_of(method, seed_index);
-            let seed = plan.seed;
-            let results = match known_runs.get(seed_index as usize) {
-                Some(Some(results)) => results.clone(),
-                _ => measure(scenario, plan, |_| ())?,
-            };
-            Ok(SeedResults { seed, results })
-        });
-
-        let runs = runs.collect::<Result<_, InvariantError>>()?;
-        Ok(MethodResults::new(method, runs))
-    }
-
-    /// Removes one worker from each pool that can shrink, and returns the best fit among those pools.
-    fn verdict_with_one_fewer(
-        &self,
-        method: Method,
-        cache: &mut RunCache,
-        levels: &[i64],
-    ) -> Result<Option<SloVerdict>, SizingError> {
-        let mut smaller_levels = levels.to_vec();
-        let mut shrunk_pools = Vec::new();
-        for (dimension, level) in self.dimensions.iter().zip(&mut smaller_levels) {
-            if !dimension.is_load() && *level > *dimension.levels.start() {
-                *level -= 1;
-                shrunk_pools.push(dimension);
-            }
-        }
-        let runs = self.simulate(method, cache, &smaller_levels, self.scenario.seeds)?;
-
-        // The search already saw this size fail, perhaps while other pools had different sizes, so it is borderline at
-        // best.
-        let verdicts = shrunk_pools
-            .into_iter()
-            .map(|pool| self.slo_verdict(pool, runs).min(SloVerdict::Borderline));
-        Ok(verdicts.max())
-    }
-
-    /// Returns one result per seed at the given levels, simulating the runs that are not cached.
-    fn simulate<'cache>(
-        &self,
-        method: Method,
-        cache: &'cache mut RunCache,
-        levels: &[i64],
-        seeds: u64,
-    ) -> Result<&'cache [Option<Results>], SizingError> {
-        let scenario = self.scenario_at(levels)?;
-        let workloads = scenario.plan.traffic();
-        let should_abort = |slo_unreachable: &[bool]| {
-            self.is_slo_unreachable_in_all_dimensions(&workloads, slo_unreachable)
-        };
-
-        let runs = cache.entry(levels.to_vec()).or_default();
-        let new_runs = (runs.len() as u64..seeds)
-            .into_par_iter()
-            .map(|seed_index| {
-                (self.on_run)(method, &scenario);
-                let plan = scenario.plan_of(method, seed_index);
-                let options = run_options(&scenario, &plan);
-                let warmed_up = Run::warm_up(&scenario, plan, options, &mut |_| (), &should_abort);
-                warmed_up.map(|run| run.finish(&mut |_| ())).transpose()
-            });
-        runs.extend(new_runs.collect::<Result<Vec<_>, _>>()?);
-
-        Ok(&runs[..seeds as usize])
-    }
-
-    /// Returns whether every dimension has a workload that cannot meet the SLO. `slo_unreachable` has one flag per
-    /// workload.
-    fn is_slo_unreachable_in_all_dimensions(
-        &self,
-        workloads: &[Traffic],
-        slo_unreachable: &[bool],
-    ) -> bool {
-        self.dimensions.iter().all(|dimension| {
-            workloads
-                .iter()
-                .zip(slo_unreachable)
-                .any(|(workload, is_slo_unreachable)| {
-                    *is_slo_unreachable && dimension.affects(&workload.client.model)
-                })
-        })
     }
 
     /// Judges how reliably a dimension's workloads meet the SLO, given one run per seed.
@@ -591,12 +451,8 @@ impl<'a> Sizer<'a> {
 
     /// Builds the scenario with the pool sizes or the load that `levels` represents.
     fn scenario_at(&self, levels: &[i64]) -> Result<Scenario, SizingError> {
-        let mut workers: Vec<_> = self
-            .description
-            .groups()
-            .iter()
-            .map(|group| group.workers)
-            .collect();
+        let groups = self.description.groups();
+        let mut workers: Vec<_> = groups.iter().map(|group| group.workers).collect();
         for (dimension, level) in self.dimensions.iter().zip(levels) {
             if !dimension.is_load() {
                 apportion_workers(&mut workers, &dimension.groups, *level as usize);
@@ -619,30 +475,145 @@ impl<'a> Sizer<'a> {
         }
         Ok(scenario)
     }
+}
+
+impl MethodSearch<'_> {
+    /// Searches from `guess` with one seed, then with all seeds. Returns the completed search for each dimension.
+    /// `error` is the guess's expected relative error.
+    fn refine_guess(&mut self, guess: &[i64], error: f64) -> Result<Vec<Search>, SizingError> {
+        let mut rough = self.sizer.start_searches(guess, error);
+        self.complete(&mut rough, 1)?;
+
+        let seeds = self.sizer.scenario.seeds;
+        let mut searches = self.sizer.start_searches(&current_levels(&rough), 0.0);
+        self.complete(&mut searches, seeds)?;
+
+        // Pools share one warm-up, so a size that passed earlier can fail alongside the other pools' final sizes.
+        // Retest the combination until no pool has to grow.
+        loop {
+            let previous_levels = current_levels(&searches);
+            searches = searches.iter().map(Search::upwards).collect();
+            self.complete(&mut searches, seeds)?;
+            if current_levels(&searches) == previous_levels {
+                return Ok(searches);
+            }
+        }
+    }
+
+    /// Advances the searches for all dimensions in lockstep until each one is complete.
+    fn complete(&mut self, searches: &mut [Search], seeds: u64) -> Result<(), SizingError> {
+        while searches.iter().any(|search| search.next().is_some()) {
+            let verdicts = self.verdicts(&current_levels(searches), seeds)?;
+            for (search, verdict) in searches.iter_mut().zip(verdicts) {
+                search.record(verdict == SloVerdict::Meets);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes one worker from each pool that can shrink, and returns the best fit among those pools.
+    fn verdict_with_one_fewer(
+        &mut self,
+        mut levels: Vec<i64>,
+    ) -> Result<Option<SloVerdict>, SizingError> {
+        let mut shrunk_pools = Vec::new();
+        for (index, dimension) in self.sizer.dimensions.iter().enumerate() {
+            if !dimension.is_load() && levels[index] > *dimension.levels.start() {
+                levels[index] -= 1;
+                shrunk_pools.push(index);
+            }
+        }
+        let verdicts = self.verdicts(&levels, self.sizer.scenario.seeds)?;
+
+        // The search already saw this size fail, perhaps while other pools had different sizes, so it is borderline at
+        // best.
+        let best = shrunk_pools.into_iter().map(|pool| verdicts[pool]).max();
+        Ok(best.min(Some(SloVerdict::Borderline)))
+    }
+
+    /// Judges each dimension at the given levels with one run per seed, simulating the runs that are not cached.
+    fn verdicts(&mut self, levels: &[i64], seeds: u64) -> Result<Vec<SloVerdict>, SizingError> {
+        let sizer = self.sizer;
+        let scenario = sizer.scenario_at(levels)?;
+
+        // A run is useless once every dimension has a workload that cannot meet the SLO.
+        let should_abort = |hopeless: &[&Traffic]| {
+            sizer.dimensions.iter().all(|dimension| {
+                let mut workloads = hopeless.iter();
+                workloads.any(|workload| dimension.affects(&workload.client.model))
+            })
+        };
+
+        let runs = self.cache.entry(levels.to_vec()).or_default();
+        let missing_seeds = (runs.len() as u64..seeds).into_par_iter();
+        let new_runs = missing_seeds.map(|seed_index| {
+            (sizer.on_run)(self.method, &scenario);
+            let plan = scenario.plan_of(self.method, seed_index);
+            let options = run_options(&scenario, &plan);
+            let warmed_up = Run::warm_up(&scenario, plan, options, &mut |_| (), &should_abort);
+            warmed_up.map(|run| run.finish(&mut |_| ())).transpose()
+        });
+        runs.extend(new_runs.collect::<Result<Vec<_>, _>>()?);
+
+        let judge = |dimension| sizer.slo_verdict(dimension, &runs[..seeds as usize]);
+        Ok(sizer.dimensions.iter().map(judge).collect())
+    }
+
+    /// Describes where the `searches` ended, without [`Sizing::one_fewer`]. Runs that are not cached or were aborted are
+    /// simulated in full.
+    fn report(&self, searches: &[Search]) -> Result<Sizing, SizingError> {
+        let levels = current_levels(searches);
+        let scenario = self.sizer.scenario_at(&levels)?;
+        let known_runs = self.cache.get(&levels).map_or(&[][..], Vec::as_slice);
+
+        let seed_indices = (0..self.sizer.scenario.seeds).into_par_iter();
+        let runs = seed_indices.map(|seed_index| {
+            let plan = scenario.plan_of(self.method, seed_index);
+            let seed = plan.seed;
+            let results = match known_runs.get(seed_index as usize) {
+                Some(Some(results)) => results.clone(),
+                _ => measure(&scenario, plan, |_| ())?,
+            };
+            Ok(SeedResults { seed, results })
+        });
+        let runs = runs.collect::<Result<_, InvariantError>>()?;
+        let results = MethodResults::new(self.method, runs);
+
+        Ok(Sizing {
+            is_met: searches.iter().all(|search| search.passed.is_some())
+                && self.sizer.fixed_pools_meet_slo(&results.mean),
+            workers: scenario.plan.workers,
+            gpus: count_gpus(&scenario),
+            load: self.sizer.load_at(&levels),
+            one_fewer: None,
+            trials: self.trials(searches),
+            sensitivity: Sensitivity::default(),
+            results,
+            scenario,
+            levels,
+        })
+    }
 
     /// Summarizes the cached runs as one trial per dimension and level.
-    fn trials(&self, cache: &RunCache, searches: &[Search]) -> Vec<Trial> {
+    fn trials(&self, searches: &[Search]) -> Vec<Trial> {
+        let dimensions = &self.sizer.dimensions;
         let mut trials = Vec::new();
-        for (index, dimension) in self.dimensions.iter().enumerate() {
+        for (index, dimension) in dimensions.iter().enumerate() {
             let mut ratios_by_level = BTreeMap::<i64, Vec<f64>>::new();
-            for (levels, runs) in cache {
+            for (levels, runs) in &self.cache {
                 ratios_by_level
                     .entry(levels[index])
                     .or_default()
                     .extend(dimension.goodput_ratios(runs));
             }
 
-            let model = if self.dimensions.len() > 1 {
-                dimension.model.as_ref()
-            } else {
-                None
-            };
+            let model = dimension.model.as_ref().filter(|_| dimensions.len() > 1);
             for (level, goodput_ratios) in ratios_by_level {
                 trials.push(Trial {
                     model: model.cloned(),
                     value: dimension.value(level),
                     goodput_ratio_min: mean(goodput_ratios.into_iter()).unwrap_or_default(),
-                    is_answer: searches[index].passed() == Some(level),
+                    is_answer: searches[index].passed == Some(level),
                 });
             }
         }

@@ -11,10 +11,7 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use super::variation::Variation;
-use super::{
-    CONFIGURED_GUESS_ERROR, Goal, RunCache, Sizer, Sizing, SizingError, Trial, count_gpus,
-    current_levels,
-};
+use super::{CONFIGURED_GUESS_ERROR, Goal, Sizer, Sizing, SizingError, Trial};
 use crate::scenario::Method;
 use crate::scenario::file::{Description, Scenario};
 
@@ -152,29 +149,17 @@ fn search_again(
         };
     }
 
-    let method = central.results.method;
-    let mut cache = RunCache::new();
-    let searches = sizer.refine_guess(method, &mut cache, &start, CONFIGURED_GUESS_ERROR)?;
-    let levels = current_levels(&searches);
+    let mut search = sizer.search(central.results.method);
+    let searches = search.refine_guess(&start, CONFIGURED_GUESS_ERROR)?;
 
     // Faster engines can fail at the central result only by chance, in which case that result stands.
     let mut capacity = central.capacity().filter(|_| is_improvement);
-    if searches.iter().all(|search| search.passed().is_some()) {
-        let scenario = sizer.scenario_at(&levels)?;
-        let known_runs = cache.get(&levels).map_or(&[][..], Vec::as_slice);
-        let results = sizer.final_results(method, &scenario, known_runs)?.mean;
-        if sizer.fixed_pools_meet_slo(&results) {
-            capacity = Some(Capacity {
-                workers: scenario.plan.workers,
-                gpus: count_gpus(&scenario),
-                load: sizer.load_at(&levels),
-                throughput_per_s: results.whole.throughput_per_s.unwrap_or_default(),
-            });
-        }
+    if searches.iter().all(|search| search.passed.is_some()) {
+        capacity = search.report(&searches)?.capacity().or(capacity);
     }
 
     Ok(Outcome {
         capacity,
-        trials: sizer.trials(&cache, &searches),
+        trials: search.trials(&searches),
     })
 }

@@ -46,7 +46,7 @@ impl RandomFleet {
             2
         };
 
-        let sessions = random.log_uniform_int(18, 40) / traffic.rollouts();
+        let sessions = random.log_uniform_int(18, 40) / traffic.rollouts;
         let session_tokens =
             (sessions * traffic.session_tokens() / workers).max(2 * traffic.longest_context());
         let cache_tokens = session_tokens + traffic.popular_prefix_tokens();
@@ -78,11 +78,8 @@ impl RandomFleet {
 
         let mut toml =
             format!("{ENGINE_TABLE}attention_tokens = 0\ndecode_read_tokens_per_s = 0\n");
-        let _ = writeln!(
-            toml,
-            "prefill_tokens_per_s = {}",
-            random.log_uniform_int(8_000, 16_000)
-        );
+        let prefill_rate = random.log_uniform_int(8_000, 16_000);
+        let _ = writeln!(toml, "prefill_tokens_per_s = {prefill_rate}");
         let _ = writeln!(toml, "decode_step = \"{}ms\"", random.between(20, 30));
         let _ = writeln!(toml, "slots = {slots}\ncache_tokens = {cache_tokens}");
 
@@ -98,11 +95,8 @@ impl RandomFleet {
     fn draw_speeds(&mut self, random: &mut Random) {
         if random.chance(0.25) {
             self.features.push("GPU preset");
-            let _ = writeln!(
-                self.toml,
-                "preset = \"{}\"",
-                PRESETS[random.index(PRESETS.len())]
-            );
+            let preset = PRESETS[random.index(PRESETS.len())];
+            let _ = writeln!(self.toml, "preset = \"{preset}\"");
             return;
         }
 

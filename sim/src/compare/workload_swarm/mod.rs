@@ -146,10 +146,8 @@ impl Runs {
             let mut scenario = scenario.clone();
             let seed = scenario.plan.seed.wrapping_add(index);
             scenario.plan.seed = seed;
-            runs.push(SeedResults {
-                seed,
-                results: self.results(scenario)?,
-            });
+            let results = self.results(scenario)?;
+            runs.push(SeedResults { seed, results });
         }
         Ok(MethodResults::new(method_of(&scenario.plan), runs))
     }

@@ -156,20 +156,14 @@ impl ScenarioTemplate {
     /// Lists what distinguishes the scenario.
     pub(super) fn features(&self) -> Vec<&'static str> {
         let mut features = Vec::new();
-        if self.is_open_loop {
-            features.push("open loop");
-        }
-        if self.timeout_s.is_some() {
-            features.push("timeouts");
-        }
-        if self.question_tokens.is_some() {
-            features.push("short questions");
-        }
-        if self.setup.has_admission_control {
-            features.push("admission control");
-        }
-        if self.setup.tenants.len() > 1 {
-            features.push("tenants");
+        for (feature, is_present) in [
+            ("open loop", self.is_open_loop),
+            ("timeouts", self.timeout_s.is_some()),
+            ("short questions", self.question_tokens.is_some()),
+            ("admission control", self.setup.has_admission_control),
+            ("tenants", self.setup.tenants.len() > 1),
+        ] {
+            features.extend(is_present.then_some(feature));
         }
 
         features.extend(self.setup.fault.map(|(name, _)| name));
@@ -221,11 +215,8 @@ impl ScenarioTemplate {
                 toml += "tenant = \"questions\"\n";
             }
             let _ = writeln!(toml, "prompt_tokens = {tokens}");
-            let _ = writeln!(
-                toml,
-                "sessions = \"{:.2}/min\"",
-                0.05 * pilot_turns_per_s * 60.0
-            );
+            let per_min = 0.05 * pilot_turns_per_s * 60.0;
+            let _ = writeln!(toml, "sessions = \"{per_min:.2}/min\"");
         }
         toml
     }

@@ -25,7 +25,8 @@ pub(super) struct RandomTraffic {
     followup: u64,
     output: u64,
     image_tokens: u64,
-    rollouts: u64,
+    /// The number of conversations that a session starts at once.
+    pub(super) rollouts: u64,
     /// The mean number of turns that one session's sub-agents take.
     sub_agent_turns: f64,
     mean_pause_s: f64,
@@ -108,11 +109,6 @@ impl RandomTraffic {
     pub(super) const fn longest_context(&self) -> u64 {
         let turns_max = self.turns + self.turns / 2;
         self.shared + 3 * (self.prompt + turns_max * self.tokens_per_turn()) / 2
-    }
-
-    /// Returns the number of conversations that a session starts at once.
-    pub(super) const fn rollouts(&self) -> u64 {
-        self.rollouts
     }
 
     /// Estimates how many seconds a response takes to generate.
@@ -257,11 +253,8 @@ impl RandomTraffic {
     }
 
     fn write_range(&mut self, key: &str, mean: u64, spread: u64) {
-        let _ = writeln!(
-            self.toml,
-            "{key} = \"{}..{}\"",
-            mean - spread,
-            mean + spread
-        );
+        let min = mean - spread;
+        let max = mean + spread;
+        let _ = writeln!(self.toml, "{key} = \"{min}..{max}\"");
     }
 }

@@ -107,11 +107,8 @@ impl FromStr for Twin {
             Self::Chance,
         ];
         let methods = Method::value_variants().iter().copied();
-        twins.extend(
-            methods
-                .filter(|method| *method != Method::Covey)
-                .map(Self::Method),
-        );
+        let rivals = methods.filter(|method| *method != Method::Covey);
+        twins.extend(rivals.map(Self::Method));
 
         let names: Vec<_> = twins.iter().map(Self::to_string).collect();
         match names.iter().position(|known| known == name) {
