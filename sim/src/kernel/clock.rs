@@ -69,9 +69,7 @@ impl Clock {
 
     /// Freezes the clock at its current reading.
     pub(crate) fn stop(&mut self, now_us: u64) {
-        if self.stopped_at_us.is_none() {
-            self.stopped_at_us = Some(self.running_us(now_us));
-        }
+        self.stopped_at_us.get_or_insert(self.running_us(now_us));
     }
 
     /// Unfreezes the clock. With `catches_up`, the clock jumps ahead by the time it lost. Otherwise, it continues from

@@ -36,6 +36,13 @@ pub struct Route {
     pub class: Class,
 }
 
+impl Route {
+    /// Returns the route of each traffic class from one gateway to another.
+    fn all(from: usize, to: usize) -> [Self; Class::ALL.len()] {
+        Class::ALL.map(|class| Self { from, to, class })
+    }
+}
+
 /// Result of sending a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
@@ -137,14 +144,8 @@ impl Network {
     pub fn take_unsent(&mut self, now_us: u64) -> Vec<(Route, Frame)> {
         let mut unsent = Vec::new();
         for index in 0..self.nodes * self.nodes {
-            for class in Class::ALL {
-                let route = Route {
-                    from: index / self.nodes,
-                    to: index % self.nodes,
-                    class,
-                };
-                let stream = self.stream(route);
-                let frames = self.streams[stream].take_unsent(now_us);
+            for route in Route::all(index / self.nodes, index % self.nodes) {
+                let frames = self.stream_mut(route).take_unsent(now_us);
                 unsent.extend(frames.into_iter().map(|frame| (route, frame)));
             }
         }
@@ -214,17 +215,25 @@ impl Network {
     }
 
     /// Returns the index into `links`, which is the same for either argument order.
-    const fn link(&self, one: usize, other: usize) -> usize {
-        if one < other {
-            one * self.nodes + other
-        } else {
-            other * self.nodes + one
-        }
+    fn link(&self, one: usize, other: usize) -> usize {
+        one.min(other) * self.nodes + one.max(other)
     }
 
     /// Returns the index into `streams`.
     const fn stream(&self, route: Route) -> usize {
         (route.from * self.nodes + route.to) * Class::ALL.len() + route.class as usize
+    }
+
+    fn stream_mut(&mut self, route: Route) -> &mut FrameStream {
+        let index = self.stream(route);
+        &mut self.streams[index]
+    }
+
+    /// Drops the frames in transit in one direction of a link.
+    fn drop_frames(&mut self, from: usize, to: usize) {
+        for route in Route::all(from, to) {
+            *self.stream_mut(route) = FrameStream::default();
+        }
     }
 
     /// Returns whether two gateways are connected.
@@ -271,10 +280,7 @@ impl Network {
 
         for (from, to) in [(one, other), (other, one)] {
             self.queues.remove(&(from, to));
-            for class in Class::ALL {
-                let stream = self.stream(Route { from, to, class });
-                self.streams[stream].clear();
-            }
+            self.drop_frames(from, to);
         }
         true
     }
@@ -285,15 +291,11 @@ impl Network {
         let link = self.link(closer, other);
         self.links[link].closed_by = Some(closer);
 
-        let route = |from, to, class| Route { from, to, class };
-        for class in Class::ALL {
-            let stream = self.stream(route(other, closer, class));
-            self.streams[stream].clear();
-        }
+        self.drop_frames(other, closer);
 
-        Class::ALL
+        Route::all(closer, other)
             .into_iter()
-            .filter_map(|class| self.streams[self.stream(route(closer, other, class))].last_us())
+            .filter_map(|route| self.streams[self.stream(route)].last_us())
             .max()
     }
 
@@ -340,12 +342,9 @@ impl Network {
         }
 
         for (to, delay_us) in self.paths.overtaken(route, departure_us, frame.wire_bytes) {
-            let bulk = self.stream(Route {
-                from: route.from,
-                to,
-                class: Class::Repair,
-            });
-            self.streams[bulk].postpone_unsent(departure_us, delay_us);
+            let class = Class::Repair;
+            let bulk = self.stream_mut(Route { to, class, ..route });
+            bulk.postpone_unsent(departure_us, delay_us);
         }
 
         let Some(transit) = self.paths.transmit(route, departure_us, frame.wire_bytes) else {
@@ -354,9 +353,8 @@ impl Network {
         frame.departure_us = transit.departure_us;
         frame.due_us = transit.arrival_us;
 
-        let stream = self.stream(route);
         Sent::Queued {
-            deliver_us: self.streams[stream].push(frame),
+            deliver_us: self.stream_mut(route).push(frame),
             is_blocked,
         }
     }
@@ -364,42 +362,38 @@ impl Network {
     /// Returns the frame that is delivered next on a route.
     #[must_use]
     pub fn next(&self, route: Route) -> Option<&Frame> {
-        self.streams[self.stream(route)].front()
+        self.streams[self.stream(route)].frames().next()
     }
 
     /// Returns whether a frame that was sent before `before_us` is still in transit in one direction of a link.
     #[must_use]
     pub fn has_older_frame(&self, from: usize, to: usize, before_us: u64) -> bool {
-        Class::ALL
+        Route::all(from, to)
             .into_iter()
-            .filter_map(|class| self.next(Route { from, to, class }))
+            .filter_map(|route| self.next(route))
             .any(|frame| frame.sent_us < before_us)
     }
 
     /// Pops a route's next frame. Also returns the delivery time of the frame after it, in microseconds.
     pub fn take(&mut self, route: Route, now_us: u64) -> Option<(Frame, Option<u64>)> {
-        let stream = self.stream(route);
-        self.streams[stream].take(now_us)
+        self.stream_mut(route).take(now_us)
     }
 
     /// Marks a route as stalled because its next frame cannot be delivered yet.
     pub fn suspend(&mut self, route: Route) {
-        let stream = self.stream(route);
-        self.streams[stream].suspend();
+        self.stream_mut(route).is_suspended = true;
     }
 
     /// Resumes a route. Returns `true` if it was suspended, in which case the caller must schedule a delivery.
     pub fn resume(&mut self, route: Route) -> bool {
-        let stream = self.stream(route);
-        self.streams[stream].resume()
+        std::mem::take(&mut self.stream_mut(route).is_suspended)
     }
 
     /// Returns whether backpressure prevents a sender from pushing updates to a peer.
     #[must_use]
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
-        self.queues
-            .get(&(from, to))
-            .is_some_and(SendQueues::is_blocked)
+        let queues = self.queues.get(&(from, to));
+        queues.is_some_and(|queues| queues.is_blocked)
     }
 
     /// Unblocks a sender if its queue has drained enough.

@@ -36,9 +36,7 @@ impl Queue {
         let sent_bytes =
             u128::from(now_us - self.drained_at_us) * u128::from(plan.bytes_per_s) / 1_000_000;
         if sent_bytes > 0 {
-            self.bytes = self
-                .bytes
-                .saturating_sub(u64::try_from(sent_bytes).unwrap_or(u64::MAX));
+            self.bytes = u128::from(self.bytes).saturating_sub(sent_bytes) as u64;
             self.drained_at_us = now_us;
         }
     }
@@ -48,7 +46,7 @@ impl Queue {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SendQueues {
     queues: [Queue; 3],
-    is_blocked: bool,
+    pub(super) is_blocked: bool,
 }
 
 impl SendQueues {
@@ -90,10 +88,6 @@ impl SendQueues {
         }
         Err(drain_us(plan, queue.bytes - low_water_bytes) + 1)
     }
-
-    pub(super) const fn is_blocked(&self) -> bool {
-        self.is_blocked
-    }
 }
 
 #[cfg(test)]
@@ -126,7 +120,7 @@ mod tests {
         assert_eq!(queues.push(PLAN, 0, Class::Control, 900), None);
         assert_eq!(queues.unblock(PLAN, 0), Err(651));
         assert_eq!(queues.unblock(PLAN, 651), Ok(()));
-        assert!(!queues.is_blocked());
+        assert!(!queues.is_blocked);
         assert_eq!(queues.push(PLAN, 900, Class::Push, 500), queued(500, false));
     }
 

@@ -30,20 +30,11 @@ pub(super) struct FrameStream {
     frames: VecDeque<Frame>,
     /// The latest arrival time so far. New frames arrive after it, so that jitter cannot reorder them.
     last_us: u64,
-    is_suspended: bool,
+    /// Whether the first frame could not be delivered, and has no delivery event for now.
+    pub(super) is_suspended: bool,
 }
 
 impl FrameStream {
-    pub(super) fn clear(&mut self) {
-        self.frames.clear();
-        self.last_us = 0;
-        self.is_suspended = false;
-    }
-
-    pub(super) fn front(&self) -> Option<&Frame> {
-        self.frames.front()
-    }
-
     /// Returns the arrival time of the last frame.
     pub(super) fn last_us(&self) -> Option<u64> {
         self.frames.back().map(|frame| frame.due_us)
@@ -90,14 +81,5 @@ impl FrameStream {
         let frame = self.frames.pop_front()?;
         let next_delivery_us = self.frames.front().map(|next| next.due_us.max(now_us));
         Some((frame, next_delivery_us))
-    }
-
-    pub(super) const fn suspend(&mut self) {
-        self.is_suspended = true;
-    }
-
-    /// Resumes the stream, and returns whether it was suspended.
-    pub(super) const fn resume(&mut self) -> bool {
-        std::mem::replace(&mut self.is_suspended, false)
     }
 }

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::corpus::{FILES, SYSTEM_PROMPT};
+use super::corpus::{SYSTEM_PROMPT, random_file};
 use crate::kernel::Random;
 
 /// Number of tools. Codex and Claude Code declare between 10 and 30.
@@ -43,12 +43,10 @@ impl AgentRequests {
         let mut messages = vec![json!({"role": "user", "content": task})];
         let mut size = tools.to_string().len() + SYSTEM_PROMPT.len();
         while size < bytes {
-            let exchange = tool_exchange(messages.len(), &mut random);
-            size += exchange
-                .iter()
-                .map(|item| item.to_string().len())
-                .sum::<usize>();
-            messages.extend(exchange);
+            for message in tool_exchange(messages.len(), &mut random) {
+                size += message.to_string().len();
+                messages.push(message);
+            }
         }
         messages.push(json!({"role": "user", "content": QUESTION}));
 
@@ -86,7 +84,7 @@ impl AgentRequests {
 
 /// Returns a random excerpt from the source code corpus, about `bytes` long.
 fn excerpt(random: &mut Random, bytes: usize) -> &'static str {
-    let text = &FILES[random.index(FILES.len())].text;
+    let text = &random_file(random).text;
     let start = text.floor_char_boundary(random.index(text.len().saturating_sub(bytes) + 1));
     &text[start..text.floor_char_boundary(start + bytes)]
 }

@@ -7,6 +7,8 @@ use std::sync::LazyLock;
 
 use serde::Deserialize;
 
+use crate::kernel::Random;
+
 /// One file of the corpus.
 #[derive(Deserialize)]
 pub(super) struct SourceFile {
@@ -21,6 +23,11 @@ pub(super) static FILES: LazyLock<Vec<SourceFile>> = LazyLock::new(|| {
 
     serde_json::from_slice(&json).expect("the embedded corpus is a list of files")
 });
+
+/// Draws one of the files.
+pub(super) fn random_file(random: &mut Random) -> &'static SourceFile {
+    &FILES[random.index(FILES.len())]
+}
 
 /// The system prompt of all agent sessions, with about 500 tokens.
 pub const SYSTEM_PROMPT: &str = "\

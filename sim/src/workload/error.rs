@@ -29,18 +29,18 @@ pub struct TraceError {
 
 impl TraceError {
     /// Creates an error that concerns the whole file.
-    pub(super) fn new(path: &Path, problem: TraceProblem) -> Self {
+    pub(super) fn new(path: &Path, problem: impl Into<TraceProblem>) -> Self {
         Self {
             path: path.to_owned(),
             line: None,
-            problem,
+            problem: problem.into(),
         }
     }
 
     /// Creates an error from parsing a whole file as JSON.
     pub(super) fn in_json_file(path: &Path, error: serde_json::Error) -> Self {
         if error.is_io() {
-            return Self::new(path, TraceProblem::Io(error.into()));
+            return Self::new(path, io::Error::from(error));
         }
         Self {
             line: Some(error.line()),
@@ -58,7 +58,7 @@ impl TraceError {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TraceProblem {
     #[error(transparent)]
-    Io(io::Error),
+    Io(#[from] io::Error),
     #[error("{}", describe_json_error(.0))]
     Json(serde_json::Error),
     #[error("no line has a request to replay: {reasons}; {FORMATS}")]

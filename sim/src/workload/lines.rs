@@ -59,7 +59,7 @@ impl<'a, R: BufRead> Lines<'a, R> {
     pub(super) fn advance(&mut self) -> Result<bool, TraceError> {
         loop {
             self.read_line()
-                .map_err(|error| self.file_error(TraceProblem::Io(error)))?;
+                .map_err(|error| TraceError::new(self.path, error))?;
             if self.line.is_empty() {
                 return Ok(false);
             }
@@ -71,10 +71,8 @@ impl<'a, R: BufRead> Lines<'a, R> {
 
     /// Returns the current line, or `None` if it exceeds the size limit.
     pub(super) fn current(&self) -> Option<&[u8]> {
-        let line = self
-            .line
-            .strip_prefix(BYTE_ORDER_MARK)
-            .unwrap_or(&self.line);
+        let unmarked = self.line.strip_prefix(BYTE_ORDER_MARK);
+        let line = unmarked.unwrap_or(&self.line);
         (self.line.len() <= LINE_BYTES_MAX).then(|| line.trim_ascii_end())
     }
 
@@ -96,20 +94,15 @@ impl<'a, R: BufRead> Lines<'a, R> {
     pub(super) fn line_error(&self, problem: TraceProblem) -> TraceError {
         TraceError {
             line: Some(self.line_number),
-            ..self.file_error(problem)
+            ..TraceError::new(self.path, problem)
         }
-    }
-
-    /// Creates an error that concerns the whole file.
-    fn file_error(&self, problem: TraceProblem) -> TraceError {
-        TraceError::new(self.path, problem)
     }
 }
 
 /// Parses every line in a file as a `T`.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, TraceError> {
     let opened = open_decompressed(path).and_then(peek);
-    let (_, content) = opened.map_err(|error| TraceError::new(path, TraceProblem::Io(error)))?;
+    let (_, content) = opened.map_err(|error| TraceError::new(path, error))?;
     let mut lines = Lines::new(path, content);
     std::iter::from_fn(|| lines.read().transpose()).collect()
 }
@@ -140,10 +133,8 @@ pub(super) fn peek<R: Read>(content: R) -> io::Result<(Vec<u8>, BufReader<impl R
     {
         return Err(error);
     }
-    Ok((
-        head.clone(),
-        BufReader::new(Cursor::new(head).chain(content)),
-    ))
+    let reader = BufReader::new(Cursor::new(head.clone()).chain(content));
+    Ok((head, reader))
 }
 
 #[cfg(test)]

@@ -210,10 +210,8 @@ impl RecordedSpeeds {
             log_steps.select_nth_unstable_by(rank, f64::total_cmp);
 
         let distance = |others: &[f64]| {
-            others
-                .iter()
-                .map(|other| (other - log_step).abs())
-                .sum::<f64>()
+            let distances = others.iter().map(|other| (other - log_step).abs());
+            distances.sum::<f64>()
         };
         let loss = (1.0 - QUANTILE) * distance(faster) + QUANTILE * distance(slower);
         let speeds = Self {

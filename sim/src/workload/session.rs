@@ -10,7 +10,7 @@ use std::time::Duration;
 use covey_engine::TOKEN_BYTES;
 use serde::Serialize;
 
-use super::corpus::{FILES, SYSTEM_PROMPT};
+use super::corpus::{SYSTEM_PROMPT, SourceFile, random_file};
 use super::generate::{SessionSpec, Shape, TurnSpec};
 use crate::kernel::Random;
 
@@ -201,7 +201,7 @@ impl TextGenerator {
     /// Generates a tool's output and a follow-up question, whose combined length is `tokens`.
     fn tool_result(&mut self, turn: usize, tokens: u64) -> Vec<Message> {
         let title = format!("Result of call {turn} in session {}:\n", self.session);
-        let (path, _) = self.pick_file();
+        let path = &random_file(&mut self.random).path;
         let question = format!("What does this mean for {path}, and what do you look at next?");
         let bytes = content_bytes(tokens, &["user", "user", "assistant"]);
         let result = self.quote(title, bytes.saturating_sub(question.len()));
@@ -212,13 +212,10 @@ impl TextGenerator {
     fn response(&mut self, turn: usize, bytes: usize) -> String {
         let mut text = format!("Finding {turn}.");
         while text.len() < bytes {
-            let (path, source) = self.pick_file();
-            let line = self.random.index(source.lines().count());
-            let words = source
-                .lines()
-                .nth(line)
-                .expect("the line index should be within the file")
-                .trim();
+            let SourceFile { path, text: source } = random_file(&mut self.random);
+            let lines: Vec<_> = source.lines().collect();
+            let line = self.random.index(lines.len());
+            let words = lines[line].trim();
             let _ = write!(text, " {path}:{line} says `{words}`.");
         }
         text.truncate(text.floor_char_boundary(bytes));
@@ -230,7 +227,7 @@ impl TextGenerator {
         let target_bytes = bytes.max(title.len());
         let mut content = title;
         while content.len() < target_bytes {
-            let (path, text) = self.pick_file();
+            let SourceFile { path, text } = random_file(&mut self.random);
             let first = self.random.index(text.lines().count());
             let line_count = self.random.between(20, 80) as usize;
 
@@ -243,11 +240,5 @@ impl TextGenerator {
 
         content.truncate(content.floor_char_boundary(target_bytes));
         content
-    }
-
-    /// Returns the path and text of a random corpus file.
-    fn pick_file(&mut self) -> (&'static str, &'static str) {
-        let file = &FILES[self.random.index(FILES.len())];
-        (&file.path, &file.text)
     }
 }

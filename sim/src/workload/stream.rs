@@ -140,10 +140,7 @@ impl SessionStream {
         if !matches!(self.traffic.arrivals, Arrivals::Recorded { .. }) {
             self.random = Random::new(self.seed, &format!("measured sessions {}", self.number));
             self.streaming = Random::new(self.random.next_u64(), "streaming");
-            self.tasks.reseed(Random::new(
-                self.seed,
-                &format!("measured tasks {}", self.number),
-            ));
+            self.tasks.random = Random::new(self.seed, &format!("measured tasks {}", self.number));
             self.starts.clear();
             self.schedule_after(self.clock_us);
         }

@@ -120,7 +120,8 @@ impl Images {
 #[derive(Debug)]
 pub(super) struct TaskGenerator {
     task: TaskShape,
-    random: Random,
+    /// Even if this stream is replaced, later conversations differ from all earlier ones.
+    pub(super) random: Random,
     last_conversation: u64,
 }
 
@@ -131,11 +132,6 @@ impl TaskGenerator {
             random,
             last_conversation: FIRST_CONVERSATION,
         }
-    }
-
-    /// Replaces the random stream. Later conversations still differ from all earlier ones.
-    pub(super) fn reseed(&mut self, random: Random) {
-        self.random = random;
     }
 
     /// Returns the turns of each task in session `number`. The first task follows `spec`. Further rollouts copy its

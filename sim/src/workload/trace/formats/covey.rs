@@ -41,10 +41,8 @@ impl Reader {
     }
 
     const fn check_header(&mut self, header: &Header) -> Result<(), TraceProblem> {
-        match (
-            header.version,
-            std::mem::replace(&mut self.has_header, true),
-        ) {
+        let is_second = std::mem::replace(&mut self.has_header, true);
+        match (header.version, is_second) {
             (0, _) => Err(TraceProblem::NoVersion),
             (1..=VERSION, false) => Ok(()),
             (1..=VERSION, true) => Err(TraceProblem::SecondRecording),

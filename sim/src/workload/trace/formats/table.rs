@@ -77,8 +77,9 @@ pub(super) struct Header {
     /// The number of rows up to and including the header.
     rows: usize,
     row: ByteRecord,
-    /// The time column's index, and its unit in microseconds if its name states one.
-    time: Option<(usize, Option<f64>)>,
+    time: Option<usize>,
+    /// The time column's unit in microseconds, if its name states one.
+    time_unit_us: Option<f64>,
     prompt: Option<usize>,
     output: Option<usize>,
     model: Option<usize>,
@@ -133,7 +134,8 @@ impl Header {
             dialect,
             rows,
             row,
-            time,
+            time: time.map(|(index, _)| index),
+            time_unit_us: time.and_then(|(_, unit_us)| unit_us),
             prompt: find_any(PROMPT_NAMES),
             output: find_any(OUTPUT_NAMES),
             model: find_any(MODEL_NAMES),
@@ -141,7 +143,7 @@ impl Header {
     }
 
     fn missing_columns(&self) -> usize {
-        let columns = [self.time.map(|(index, _)| index), self.prompt, self.output];
+        let columns = [self.time, self.prompt, self.output];
         columns.iter().filter(|column| column.is_none()).count()
     }
 
@@ -152,19 +154,12 @@ impl Header {
         entries: &mut Entries,
     ) -> Result<(), TraceProblem> {
         let missing = |content, names| TraceProblem::MissingColumn { content, names };
-        let (time, time_unit_us) = self
-            .time
-            .ok_or_else(|| missing("arrival time", TIME_NAMES))?;
         let mut rows = Rows {
             count: self.row.len(),
-            time,
-            time_unit_us,
-            prompt: self
-                .prompt
-                .ok_or_else(|| missing("prompt length", PROMPT_NAMES))?,
-            output: self
-                .output
-                .ok_or_else(|| missing("output length", OUTPUT_NAMES))?,
+            time: self.time.ok_or(missing("arrival time", TIME_NAMES))?,
+            time_unit_us: self.time_unit_us,
+            prompt: self.prompt.ok_or(missing("prompt length", PROMPT_NAMES))?,
+            output: self.output.ok_or(missing("output length", OUTPUT_NAMES))?,
             model: self.model,
             votes_for_point: 0,
             undecided: Vec::new(),
@@ -264,10 +259,8 @@ impl Rows {
                 .is_some_and(|length| length.len() > 3 && length.iter().all(u8::is_ascii_digit))
         };
 
-        match (
-            is_valid(DecimalMark::Point) - is_valid(DecimalMark::Comma),
-            mark,
-        ) {
+        let lead_of_point = is_valid(DecimalMark::Point) - is_valid(DecimalMark::Comma);
+        match (lead_of_point, mark) {
             (0, _) if !is_ungrouped(self.prompt) && !is_ungrouped(self.output) => 0,
             (0, DecimalMark::Point) => 1,
             (0, DecimalMark::Comma) => -1,

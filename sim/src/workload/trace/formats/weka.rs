@@ -72,10 +72,10 @@ pub(in crate::workload::trace) fn read_folder(
 ) -> Result<Conversations, TraceError> {
     let mut files = Files::new();
     for entry in WalkDir::new(folder).follow_links(true) {
-        let entry = entry.map_err(|error| io_error(folder, error.into()))?;
+        let entry = entry.map_err(|error| TraceError::new(folder, io::Error::from(error)))?;
         let path = entry.path();
         if entry.file_type().is_file() && is_json_name(path) {
-            let content = open_decompressed(path).map_err(|error| io_error(path, error))?;
+            let content = open_decompressed(path).map_err(|error| TraceError::new(path, error))?;
             add_file(&mut files, path, content, options)?;
         }
     }
@@ -89,7 +89,7 @@ pub(in crate::workload::trace) fn read_file(
     content: impl Read,
     options: ReadOptions<'_>,
 ) -> Result<Conversations, TraceError> {
-    let unreadable = |error| io_error(path, error);
+    let unreadable = |error: io::Error| TraceError::new(path, error);
     let mut files = Files::new();
 
     if is_archive(head) {
@@ -124,10 +124,6 @@ fn is_json_name(path: &Path) -> bool {
         .is_some_and(|name| name.to_string_lossy().contains(".json"))
 }
 
-fn io_error(path: &Path, error: io::Error) -> TraceError {
-    TraceError::new(path, TraceProblem::Io(error))
-}
-
 /// Parses a file's sessions. A checkout has other JSON files too, so a file that holds no session is ignored.
 fn add_file(
     files: &mut Files,
@@ -135,7 +131,7 @@ fn add_file(
     content: impl Read,
     options: ReadOptions<'_>,
 ) -> Result<(), TraceError> {
-    let (head, content) = peek(content).map_err(|error| io_error(path, error))?;
+    let (head, content) = peek(content).map_err(|error| TraceError::new(path, error))?;
     if !is_session(&head) {
         return Ok(());
     }
