@@ -528,7 +528,7 @@ impl MethodSearch<'_> {
         // The search already saw this size fail, perhaps while other pools had different sizes, so it is borderline at
         // best.
         let best = shrunk_pools.into_iter().map(|pool| verdicts[pool]).max();
-        Ok(best.min(Some(SloVerdict::Borderline)))
+        Ok(best.map(|verdict| verdict.min(SloVerdict::Borderline)))
     }
 
     /// Judges each dimension at the given levels with one run per seed, simulating the runs that are not cached.

@@ -163,7 +163,9 @@ impl ScenarioTemplate {
             ("admission control", self.setup.has_admission_control),
             ("tenants", self.setup.tenants.len() > 1),
         ] {
-            features.extend(is_present.then_some(feature));
+            if is_present {
+                features.push(feature);
+            }
         }
 
         features.extend(self.setup.fault.map(|(name, _)| name));

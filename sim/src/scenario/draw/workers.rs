@@ -79,11 +79,14 @@ pub(super) fn draw_partial_discovery(plan: &mut Plan) {
     plan.maybe_add_some("lists", 0.25, count, |plan, random| {
         let worker = random.index(plan.workers);
 
-        let mut nodes = 0;
+        let mut node_mask = 0;
         for _ in 0..random.log_uniform_int(1, plan.nodes as u64) {
-            nodes |= 1 << random.index(plan.nodes);
+            node_mask |= 1 << random.index(plan.nodes);
         }
-        Fault::ListedBy { worker, nodes }
+        Fault::ListedBy {
+            worker,
+            nodes: node_mask,
+        }
     });
 }
 

@@ -51,7 +51,8 @@ pub(super) fn read(
 
         bytes += record.len();
         if bytes % PROGRESS_BYTES < record.len() {
-            let (path, megabytes) = (path.display(), bytes / 1_000_000);
+            let path = path.display();
+            let megabytes = bytes / 1_000_000;
             options.report(&format!("reading {path}: {number} lines, {megabytes} MB"));
         }
 

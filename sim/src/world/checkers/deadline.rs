@@ -77,6 +77,11 @@ impl Deadline {
         }
     }
 
+    /// Extends the bound by the repairs that the replicas may need when the recovery starts.
+    pub(crate) fn allow_repairs(&mut self, plan: &Plan, hosts: &[Host], links: &Links) {
+        self.bound_ms += repair_ms(plan, hosts, links);
+    }
+
     /// Extends the bound, at most once, because operations are lost and only repair can spread their effects.
     ///
     /// Each gateway may hold different effects and runs one session at a time, so a round of sessions at most doubles the

@@ -22,7 +22,6 @@ mod scheduling;
 mod stability;
 
 pub use deadline::CONVERGE_MS;
-pub(crate) use deadline::repair_ms;
 pub(crate) use locality::check_destination;
 pub(crate) use mesh::{CHECK_US, FULL_CHECK_US, MeshCheckers};
 pub(crate) use process::ProcessMemory;

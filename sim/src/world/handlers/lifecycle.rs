@@ -19,7 +19,7 @@ use super::subscriptions::Subscriptions;
 use super::transport::Transport;
 use super::{processes, routers};
 use crate::scenario::{Defect, Fault};
-use crate::world::checkers::{RequestCheckers, repair_ms};
+use crate::world::checkers::RequestCheckers;
 use crate::world::event::{Event, FollowUp, LinkEvent};
 use crate::world::hosts::{Host, Shutdown, Stage};
 use crate::world::signal::{FeedSignal, Signal};
@@ -114,9 +114,8 @@ impl Lifecycle<'_> {
             self.perform(action);
         }
 
-        // The replicas may need repairs before they can converge.
-        let repair_ms = repair_ms(&self.timeline.plan, &self.mesh.hosts, &self.mesh.links);
-        self.mesh.checkers.deadline.bound_ms += repair_ms;
+        let deadline = &mut self.mesh.checkers.deadline;
+        deadline.allow_repairs(&self.timeline.plan, &self.mesh.hosts, &self.mesh.links);
     }
 
     // Gateways

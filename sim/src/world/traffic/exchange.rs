@@ -320,7 +320,7 @@ impl Exchange {
 
     /// Returns a record for the gateway's statistics that has only the token counts, as read from the response or
     /// estimated. All are `None` until the response has been read.
-    pub(crate) fn observed_tokens(&self) -> FinishedRequest<'_> {
+    pub(crate) fn record_with_tokens(&self) -> FinishedRequest<'_> {
         let lease = self.lease.as_ref();
         let Some(lease) = lease.filter(|lease| lease.output().has_begun()) else {
             return FinishedRequest::default();

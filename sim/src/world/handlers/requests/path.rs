@@ -368,7 +368,7 @@ impl RequestPath<'_> {
             queue_time: decision.map_or(duration, |decision| decision.waited),
             first_token,
             duration,
-            ..exchange.observed_tokens()
+            ..exchange.record_with_tokens()
         };
 
         let worker = decision.map(|decision| &decision.chosen.worker);
