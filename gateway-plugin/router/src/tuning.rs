@@ -53,11 +53,11 @@ pub struct Tuning {
     /// queues even out quickly, whereas capacity spent on recomputation is lost.
     #[serde(rename = "moved_weight")]
     pub moved_weight: f64,
-    /// The weight of the time spent waiting in an engine whose slots are full.
+    /// The weight of a wait for a slot. It also scales `avoidable_wait_weight`, so 0 disables both rules.
     #[serde(rename = "busy_weight")]
     pub busy_weight: f64,
-    /// The extra weight of any wait for slots or KV cache memory, relative to `busy_weight`, while nearly all other
-    /// requests can start at once.
+    /// The weight of a wait for KV cache memory, and the extra weight of a wait for a slot, while nearly all other
+    /// requests start at once.
     #[serde(rename = "avoidable_wait_weight")]
     pub avoidable_wait_weight: f64,
     /// The expected future uses of a shared prefix per use in about the last 25 s. The cost of prefilling the prefix on

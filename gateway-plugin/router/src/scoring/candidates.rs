@@ -241,6 +241,7 @@ impl<'a> Candidates<'a> {
             worker: self.worker(scored.worker).id().clone(),
             predicted_tokens: scored.cached.tokens,
             queued_tokens: scored.queued,
+            waiting_tokens: scored.waiting,
             terms: scored.terms,
             score: scored.score,
         }

@@ -80,6 +80,9 @@ pub struct Candidate {
     pub predicted_tokens: u64,
     /// The unweighted tokens that the worker has to prefill before this request.
     pub queued_tokens: u64,
+    /// The unweighted tokens that an average worker could compute while the request then still waits for a slot or for
+    /// KV cache memory.
+    pub waiting_tokens: u64,
     /// The terms of the score.
     pub terms: ScoreTerms,
     /// The sum of the terms. Lower is better.
@@ -98,7 +101,7 @@ pub struct ScoreTerms {
     /// The delay to the worker's running requests: a fraction of the prefill for each decoding request, the time to
     /// read the contexts, and a fixed cost per request.
     pub delay: u64,
-    /// Tokens that an average worker could compute while the request waits for a slot or for KV cache memory.
+    /// The cost of [`Candidate::waiting_tokens`]. A wait for memory costs nothing if the whole pool is full.
     pub busy: u64,
     /// Tokens that an average worker could compute during a round trip to the worker's zone, or 0 for a local worker.
     pub distance: u64,

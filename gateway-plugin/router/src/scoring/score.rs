@@ -153,6 +153,8 @@ pub(crate) struct Scored {
     pub(crate) cached: Prediction,
     /// The unweighted tokens that the worker has to prefill before this request.
     pub(crate) queued: u64,
+    /// The unweighted wait for a slot or for memory that remains after the `queued` tokens.
+    pub(crate) waiting: u64,
     pub(crate) terms: ScoreTerms,
     /// The sum of the terms. Lower is better.
     pub(crate) score: u64,
@@ -610,6 +612,7 @@ impl<'a, F: Workers> Scorer<'a, F> {
             worker,
             cached,
             queued,
+            waiting: wait.total_tokens.saturating_sub(queued),
             terms,
             score: terms.sum(),
         }
@@ -733,7 +736,7 @@ fn amortized_share(query: &Query<'_>, tuning: &Tuning) -> f64 {
     if is_negligible { 1.0 } else { 1.0 - own_share }
 }
 
-/// Returns the extra weight of a wait in a full engine.
+/// Returns the part of a wait's weight that depends on the room in the pool.
 ///
 /// While the pool has room, the wait is avoidable, and worth a cache miss. In a full pool, a request that moves only takes
 /// another one's turn, and its prefill lengthens all queues. The weight therefore fades quickly as the pool fills:

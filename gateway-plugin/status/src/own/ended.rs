@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_router::{Decision, MissesByCause, Slo, Wait, micros};
+use covey_router::{Candidate, Decision, MissesByCause, Slo, Wait, micros};
 
 use super::clients::Familiarity;
 use crate::results::counts::{Counts, fraction};
@@ -238,12 +238,7 @@ impl FinishedRequest<'_> {
         };
 
         // The worker has spent the time on the prompts ahead of this one, on recomputed tokens, and on new ones.
-        let uncached_tokens = decision
-            .prompt_tokens
-            .saturating_sub(decision.chosen.predicted_tokens)
-            .max(1);
-        let tokens_ahead = decision.chosen.queued_tokens as f64 + decision.chosen.terms.busy as f64;
-        let own_share = uncached_tokens as f64 / (uncached_tokens as f64 + tokens_ahead);
+        let own_share = own_share(decision.prompt_tokens, &decision.chosen);
         let recomputed_tokens =
             counts.evicted_tokens + counts.elsewhere_tokens + counts.unexpected_tokens;
         let new_share = 1.0 - fraction(recomputed_tokens, counts.computed_tokens).unwrap_or(0.0);
@@ -345,6 +340,35 @@ impl FinishedRequest<'_> {
     }
 }
 
+/// Returns the fraction of a request's time at its `worker` that went into its own prompt, rather than into waiting.
+fn own_share(prompt_tokens: u64, worker: &Candidate) -> f64 {
+    let uncached_tokens = prompt_tokens.saturating_sub(worker.predicted_tokens).max(1) as f64;
+    let tokens_ahead = worker.queued_tokens as f64 + worker.waiting_tokens as f64;
+    uncached_tokens / (uncached_tokens + tokens_ahead)
+}
+
 fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_crdt::id::WorkerId;
+    use covey_router::ScoreTerms;
+
+    use super::*;
+
+    #[test]
+    fn a_wait_in_a_full_engine_is_due_to_load_even_if_the_score_ignores_it() {
+        let worker = Candidate {
+            worker: WorkerId::new("w", 0).expect("a name"),
+            predicted_tokens: 9_000,
+            queued_tokens: 1_000,
+            waiting_tokens: 8_000,
+            terms: ScoreTerms::default(),
+            score: 0,
+        };
+
+        assert!((own_share(10_000, &worker) - 0.1).abs() < 1e-9);
+    }
 }

@@ -29,6 +29,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             worker: worker(to),
             predicted_tokens: 900,
             queued_tokens: 50,
+            waiting_tokens: 0,
             terms: ScoreTerms {
                 queued: 50,
                 uncached: 100,
@@ -40,6 +41,7 @@ fn store(ring: &Decisions, id: &str, to: &str) -> Arc<Attempt> {
             worker: worker("other"),
             predicted_tokens: 10,
             queued_tokens: 400,
+            waiting_tokens: 0,
             terms: ScoreTerms {
                 queued: 400,
                 uncached: 990,

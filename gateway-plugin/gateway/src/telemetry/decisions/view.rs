@@ -32,7 +32,7 @@ pub struct CandidateView {
     /// The delay that this prefill would impose on the worker's running requests, in tokens.
     #[serde(default)]
     pub delay_tokens: u64,
-    /// Tokens that an average worker could compute while the request waits for a slot.
+    /// The cost of waiting for a slot or for KV cache memory, in tokens.
     #[serde(default)]
     pub busy_tokens: u64,
     /// The round trip to the worker's zone, in tokens. `None` for a worker in the gateway's own zone.

@@ -273,11 +273,16 @@ fn a_wait_for_memory_moves_a_conversation_only_while_the_pool_has_room() {
         };
         fleet.others[3].requests = 6;
         let ranking = rank(Policy::CacheAware, &query(Some(&overlap)), &fleet, 1);
-        ranking.expect("all are up").chosen.worker
+        ranking.expect("all are up").chosen
     };
 
-    assert_eq!(chosen(0.0), WorkerNo(3));
-    assert_ne!(chosen(1.0), WorkerNo(3));
+    assert_ne!(chosen(1.0).worker, WorkerNo(3));
+    assert_eq!(chosen(0.0).worker, WorkerNo(3));
+    assert_eq!(
+        chosen(0.0).waiting,
+        30_000,
+        "a wait without cost is still reported"
+    );
 }
 
 #[test]
