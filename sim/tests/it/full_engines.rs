@@ -4,9 +4,14 @@ use super::routing::results;
 
 /// Asserts that Covey has a lower mean TTFT than least connections, and that it owes this to the score's `busy` term.
 fn assert_better_than_least_connections(scenario: &str) {
+    // In a nearly full pool, the mean TTFT of single runs differs by a factor of two or more.
+    const SEEDS: u32 = 3;
     let mean_ttft = |settings: &str| {
-        let [results] = results(&[settings, scenario]);
-        results.whole.ttft_mean_s.unwrap()
+        let ttfts = (1..=SEEDS).map(|seed| {
+            let [results] = results(&[&format!("seed = {seed}"), settings, scenario]);
+            results.whole.ttft_mean_s.unwrap()
+        });
+        ttfts.sum::<f64>() / f64::from(SEEDS)
     };
 
     let covey = mean_ttft("compare = ['covey']");
